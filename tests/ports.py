@@ -2,7 +2,7 @@
 
 from contextlib import ExitStack
 
-from zpala.transport.binding import reserved_ports
+from zpala.transport.rank_claim import reserved_ports
 
 RESERVATIONS = ExitStack()  # conftest.py ends them after each test.
 

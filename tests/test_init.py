@@ -33,7 +33,7 @@ def test_help_loads_no_library_that_takes_long_to_import() -> None:
 
 @pytest.mark.slow
 def test_launch_can_start_the_fork_server_before_it_imports_pytorch() -> None:
-    assert "torch" not in modules_loaded_by("import zpala.cli.commands, zpala.cluster.preload")
+    assert "torch" not in modules_loaded_by("import zpala.cli.commands, zpala.cluster.fork_server_preload")
 
 
 @pytest.mark.slow

@@ -24,7 +24,7 @@ from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopCond
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
 from zpala.gossip.transition_store import TransitionStore
 from zpala.system.threads import ThreadSupervisor
-from zpala.transport.binding import claim_rank
+from zpala.transport.rank_claim import claim_rank
 from zpala.transport.topology_files import load_topology
 
 NUMEL = 1024

@@ -25,7 +25,7 @@ from typing import Any
 import xxhash
 
 from zpala.cluster import reconciler
-from zpala.cluster.remote.files import CHUNK_BYTES, DirectoryStore, FileChanged, FileInfo, Range, copy
+from zpala.cluster.remote.file_sync import CHUNK_BYTES, DirectoryStore, FileChanged, FileInfo, Range, copy
 from zpala.errors import ConfigError, Error, NetworkError
 
 FAULTS_UNTIL_S = 240.0

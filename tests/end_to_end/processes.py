@@ -20,7 +20,7 @@ from tests.benchmarks.slow_environments import CARTPOLE
 from tests.ports import free_ports
 from tests.programs import run_program
 from tests.waiting import LIMIT_S
-from zpala.cluster.preload import preload_nodes
+from zpala.cluster.fork_server_preload import preload_nodes
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
 from zpala.system.child_process import ChildProcess, run_command

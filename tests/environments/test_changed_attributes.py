@@ -10,7 +10,7 @@ import pytest
 
 from tests.environments.pools import started
 from zpala.environments.stepping.pool import PoolOptions
-from zpala.environments.wrapping.attributes import AttributeOverride
+from zpala.environments.wrapping.attribute_overrides import AttributeOverride
 from zpala.errors import UnsupportedEnvironment
 
 # Environment i ends its episodes after i + 2 steps; the observation is the level that the reset has seen.

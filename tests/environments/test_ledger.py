@@ -21,7 +21,7 @@ from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import Pool, PoolOptions
 from zpala.environments.stepping.timeouts import FIRST_PAUSE_S, LONGEST_PAUSE_S, CallKind
-from zpala.environments.wrapping.attributes import AttributeUpdater
+from zpala.environments.wrapping.attribute_overrides import AttributeUpdater
 from zpala.errors import ConfigError, EnvironmentFailed
 from zpala.rl.rollout import Rollout
 from zpala.system.threads import POLL_INTERVAL_S

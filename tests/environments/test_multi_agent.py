@@ -12,9 +12,9 @@ from tests.environments.pools import started
 from tests.rl.parallel_environments import Scripted
 from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import PoolOptions
-from zpala.environments.wrapping.attributes import AttributeOverride
+from zpala.environments.wrapping.attribute_overrides import AttributeOverride
 from zpala.errors import ConfigError, Error, UnsupportedEnvironment
-from zpala.rl.observations import unpack
+from zpala.rl.observation_layout import unpack
 
 MODULE = "tests.rl.parallel_environments"
 SCRIPTED = f"{MODULE}:Scripted"

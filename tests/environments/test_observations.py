@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from tests.environments.pools import environment_spec, started
 from tests.environments.test_make import new_rollout
 from zpala.environments.spaces.observations import ObservationEncoder, leaves
-from zpala.rl.observations import is_image, unpack
+from zpala.rl.observation_layout import is_image, unpack
 from zpala.rl.rollout import Rollout
 
 SPACE = spaces.Dict(

@@ -24,7 +24,7 @@ from zpala.environments.adapters.instance_identity import numbered_instances
 from zpala.environments.stepping import worker
 from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import Pool, PoolOptions
-from zpala.environments.wrapping.attributes import AttributeOverride
+from zpala.environments.wrapping.attribute_overrides import AttributeOverride
 from zpala.errors import EnvironmentFailed, Interrupted, UnsupportedEnvironment
 from zpala.system.child_process import ChildProcess
 

@@ -22,7 +22,7 @@ from zpala.environments.settings import EnvironmentConfig
 from zpala.gossip.hosts import parse_hosts
 from zpala.results.evaluate import PlayOptions, evaluate_runs
 from zpala.runs.metrics_log import read_rows
-from zpala.transport.binding import PORTS, is_own_address
+from zpala.transport.rank_claim import PORTS, is_own_address
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"

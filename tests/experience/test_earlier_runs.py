@@ -14,11 +14,11 @@ from tests.environments.pools import started
 from tests.node.test_collectors import Node
 from tests.results.test_transition_table import IMAGES, quarter, simulate
 from zpala.config.precedence import load_config
-from zpala.environments.spaces.formats import StorageFormat
+from zpala.environments.spaces.storage_format import StorageFormat
 from zpala.errors import Error
 from zpala.experience.earlier_runs import step_files
 from zpala.experience.log import ExperienceLog
-from zpala.experience.steps import StepFormat, Steps
+from zpala.experience.transition_records import StepFormat, Steps
 from zpala.node.loop.collectors import new_rollout
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.experience_log import (

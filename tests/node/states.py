@@ -6,7 +6,7 @@ from zpala.config.sections import Config
 from zpala.experience.strategies.strategy import Strategy
 from zpala.node.callbacks import Callbacks
 from zpala.node.reporting.metrics import MetricsAggregator
-from zpala.node.state.environment_states import EnvironmentStates
+from zpala.node.state.env_wrapper_states import EnvironmentStates
 from zpala.node.state.state_registry import SavedGossipState, training_state
 from zpala.rl.learning.algorithm import Algorithm
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.wrapping.attributes import Arguments
+from zpala.environments.wrapping.attribute_overrides import Arguments
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.events import ClusterView
 from zpala.gossip.messages import UNDECIDED, EnvArgsUpdate

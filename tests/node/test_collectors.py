@@ -20,11 +20,11 @@ from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.environments.adapters.instance_identity import Instance
 from zpala.environments.stepping.pool import Pool, PoolOptions
-from zpala.environments.wrapping.attributes import AttributeOverride
+from zpala.environments.wrapping.attribute_overrides import AttributeOverride
 from zpala.experience.log import ExperienceLog
-from zpala.experience.steps import NEXT, SLOT, STEP
 from zpala.experience.strategies import strategy
 from zpala.experience.strategies.pending_steps import ALL_SLOTS
+from zpala.experience.transition_records import NEXT, SLOT, STEP
 from zpala.gossip.events import ApplyAveragingDelta, ClusterView, TransitionChunk
 from zpala.gossip.messages import LogId, RoundStatus
 from zpala.node.loop import collectors
@@ -397,7 +397,7 @@ def test_stacked_frames_of_uneven_environments_are_stored_about_once(monkeypatch
 
 
 def test_the_buffer_of_large_images_gets_the_steps_of_a_loaded_model_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zpala.node.setup.strategy_choice.LOGGED_OBSERVATION_BYTES", 0)
+    monkeypatch.setattr("zpala.node.setup.sharing_strategy.LOGGED_OBSERVATION_BYTES", 0)
     node = node_for("dqn")
     log, algorithm = node.log, node.algorithm
     assert isinstance(algorithm, DQN)

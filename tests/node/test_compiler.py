@@ -30,10 +30,10 @@ from zpala.errors import Error, Interrupted
 from zpala.node.loop import compiler as module
 from zpala.node.loop.compiler import Compiler, build_compiler
 from zpala.rl.algorithms.sac import SAC
-from zpala.rl.learning import tracing
+from zpala.rl.learning import aot_compilation
 from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.aot_compilation import Function, Trace
 from zpala.rl.learning.executor import Arguments, Executor, Fixed
-from zpala.rl.learning.tracing import Function, Trace
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.system.cgroups import cpu_name
 
@@ -109,7 +109,7 @@ def test_compiled_and_plain_steps_of_every_algorithm_agree(
     It stays in the user's cache, so only the first run compiles it.
     """
     monkeypatch.delenv("CXX")
-    monkeypatch.setattr(tracing, "OPERATIONS_MAX", 5_000)
+    monkeypatch.setattr(aot_compilation, "OPERATIONS_MAX", 5_000)
     caplog.set_level(logging.INFO)
     masked = spec(num_actions=3).with_masks()
     masked_agent = agent_of((*CASES["nstep_q"][:2], masked, {}, set()), CPU)
@@ -265,7 +265,7 @@ def test_steps_stay_plain_if_pytorch_lacks_a_private_name_for_tracing_or_loading
         monkeypatch.delattr(torch._C, name)
     else:
         monkeypatch.setitem(sys.modules, name, None)
-        monkeypatch.delitem(sys.modules, tracing.__name__)
+        monkeypatch.delitem(sys.modules, aot_compilation.__name__)
         runpy.run_path(module.__file__)  # Importing the compiler doesn't need the name.
     with closing(compiler_of(compile=True)) as compiler:
         for update in range(2):

@@ -21,14 +21,14 @@ from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 from zpala.experience.files import CHUNK_BYTES, LogFileHeader, LogWriter, fields_of
 from zpala.experience.log import ExperienceLog
-from zpala.experience.steps import SLOT, STEP, VERSION, StepFormat
 from zpala.experience.strategies.pending_steps import ALL_SLOTS
+from zpala.experience.transition_records import SLOT, STEP, VERSION, StepFormat
 from zpala.gossip.events import TransitionChunk
 from zpala.gossip.messages import LogId
 from zpala.gossip.transition_store import TransitionStore
 from zpala.node.setup.build import NODE_BYTES, check_memory, create_algorithm
 from zpala.node.setup.experience_log import open_log, read_earlier_steps, restore_steps
-from zpala.node.setup.strategy_choice import why_no_log
+from zpala.node.setup.sharing_strategy import why_no_log
 
 
 def log_for(

@@ -34,7 +34,7 @@ from zpala.node.state.averaged_model import NodeModel
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import environment_seeds
 from zpala.system.threads import ThreadSupervisor
-from zpala.transport.binding import claim_rank
+from zpala.transport.rank_claim import claim_rank
 from zpala.transport.topology_files import load_topology
 
 SMALL: dict[str, object] = {

@@ -13,7 +13,7 @@ from gymnasium import spaces
 from tests.rl.rollouts import act_everywhere
 from zpala.config.precedence import load_config
 from zpala.config.toml_files import preset_names
-from zpala.environments.spaces.formats import spec_of
+from zpala.environments.spaces.storage_format import spec_of
 from zpala.errors import ConfigError
 from zpala.node.setup.build import check_parts, create_algorithm
 from zpala.node.setup.ignored_settings import describe_flattened_images

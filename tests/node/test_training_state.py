@@ -34,7 +34,7 @@ from zpala.rl.algorithms.dqn import DQN
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, load_checkpoint
 from zpala.runs.manifest import make_manifest
 from zpala.system.threads import ThreadSupervisor
-from zpala.transport.binding import claim_rank
+from zpala.transport.rank_claim import claim_rank
 from zpala.transport.topology_files import load_topology
 
 TRAINED = 7  # Every entry of a trained node has this value.

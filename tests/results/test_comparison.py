@@ -19,7 +19,7 @@ from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.results.comparison import compare, t_quantile
 from zpala.results.evaluate import PlayOptions, evaluate_runs
-from zpala.runs.ranking import Outcome
+from zpala.runs.model_ranking import Outcome
 
 TANK = "tests.environments.tank"
 

@@ -35,10 +35,10 @@ from zpala.results.evaluate import MEAN, EvaluatedAgent, Evaluation, PlayOptions
 from zpala.rl.models.networks import build_network
 from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder, load_checkpoint
+from zpala.runs.code_trust import note_as_trusted
 from zpala.runs.directory import create_node_directory, node_directories
 from zpala.runs.manifest import add_revision, make_manifest
 from zpala.runs.trained_models import load_agents, load_trained, manifest_of
-from zpala.runs.trust import note_as_trusted
 
 LENGTHS = "tests.results.test_evaluate:Lengths"
 

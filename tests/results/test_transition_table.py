@@ -23,12 +23,12 @@ from tests.experience.test_files import frame
 from tests.node.test_collectors import Node
 from zpala.config.precedence import load_config
 from zpala.experience.files import LogFileHeader, fields_of, read_files
-from zpala.experience.steps import EPISODE, SLOT, STEP
 from zpala.experience.strategies.pending_steps import ALL_SLOTS
+from zpala.experience.transition_records import EPISODE, SLOT, STEP
 from zpala.gossip.messages import LogId
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.experience_log import open_log, read_earlier_steps, restore_steps
-from zpala.node.setup.strategy_choice import why_no_log
+from zpala.node.setup.sharing_strategy import why_no_log
 from zpala.results.transition_table import units_of
 from zpala.runs.directory import create_node_directory
 

@@ -30,7 +30,7 @@ from zpala.rl.learning.algorithm import Algorithm, Context, learn_from
 from zpala.rl.learning.exploration import epsilon_greedy_actions
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic
-from zpala.rl.observations import unpack
+from zpala.rl.observation_layout import unpack
 from zpala.rl.registry import ALGORITHMS, build_algorithm
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec

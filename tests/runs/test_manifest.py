@@ -29,9 +29,9 @@ from zpala.node.setup.resume import Invocation, choose_run
 from zpala.node.state.init_from import weights
 from zpala.results.curves import read_runs
 from zpala.runs.checkpoints import EVALUATION, CheckpointContent, CheckpointFolder, best_checkpoint
+from zpala.runs.code_trust import settings_for_resuming
 from zpala.runs.directory import FORMAT_VERSION, ResumeMode
 from zpala.runs.manifest import Manifest, add_revision, make_manifest, newest_manifest, parse_manifest, read_revisions
-from zpala.runs.trust import settings_for_resuming
 from zpala.system.user_code.pickled_objects import names_of
 from zpala.version import __version__
 

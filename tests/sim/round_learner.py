@@ -30,7 +30,7 @@ from zpala.gossip.events import (
     TransitionChunk,
     TransitionsArrived,
 )
-from zpala.gossip.log_replication import PAYLOAD_BYTES
+from zpala.gossip.experience_replication import PAYLOAD_BYTES
 from zpala.gossip.messages import LogId, RoundStatus
 from zpala.gossip.snapshots import Vector
 from zpala.gossip.transition_store import TransitionStore

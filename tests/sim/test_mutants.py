@@ -17,8 +17,8 @@ from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.strategies.strategy import GossipLink, Strategy
 from zpala.gossip.events import TransitionChunk
 from zpala.gossip.exchange import Exchanges, ExchangeState
+from zpala.gossip.experience_replication import LogReplicator
 from zpala.gossip.failure_detector import FailureDetector
-from zpala.gossip.log_replication import LogReplicator
 from zpala.gossip.membership import Membership
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.settings import GossipSettings

@@ -17,7 +17,7 @@ import pytest
 from tests.system import child_functions
 from tests.system.stored_names import name_of
 from tests.waiting import LIMIT_S, wait_until
-from zpala.cluster.preload import preload_nodes
+from zpala.cluster.fork_server_preload import preload_nodes
 from zpala.system.child_process import ChildProcess, StartMethod
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -28,9 +28,9 @@ from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import Vector
 from zpala.system.threads import ThreadSupervisor
 from zpala.transport import sockets
-from zpala.transport.binding import RankClaim
 from zpala.transport.keys import SecretKey
 from zpala.transport.proxy import Proxy
+from zpala.transport.rank_claim import RankClaim
 from zpala.transport.topology_files import load_topology
 
 BUDGET = 10**9

@@ -12,8 +12,8 @@ import pytest
 from tests.waiting import LIMIT_S
 from zpala.gossip.hosts import parse_hosts
 from zpala.transport import dns
-from zpala.transport.binding import LocalMachine
 from zpala.transport.dns import addresses_of, look_up, look_up_all
+from zpala.transport.rank_claim import LocalMachine
 
 
 @pytest.fixture

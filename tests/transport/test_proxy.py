@@ -26,8 +26,8 @@ from zpala.gossip.protocol import Protocol
 from zpala.gossip.snapshots import Vector
 from zpala.system.threads import ThreadSupervisor
 from zpala.transport import sockets
-from zpala.transport.binding import RankClaim
 from zpala.transport.proxy import Proxy
+from zpala.transport.rank_claim import RankClaim
 from zpala.transport.sockets import Socket
 
 NUMEL = 100_000

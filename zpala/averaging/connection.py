@@ -27,7 +27,7 @@ from zpala.gossip.messages import UNDECIDED, EnvArgsUpdate, ProcessProgress, Rou
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions
 from zpala.gossip.staleness import StalenessLimit
-from zpala.transport.binding import RankClaim
+from zpala.transport.rank_claim import RankClaim
 
 WAIT_SLICE_S = 0.1  # longest wait between two checks for signals and failed threads
 # A joining node waits this much longer than the start of a run can take, because a running node sends

@@ -31,9 +31,9 @@ from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopCond
 from zpala.gossip.settings import GossipSettings
 from zpala.system.paths import user_path
 from zpala.system.threads import ThreadSupervisor
-from zpala.transport.binding import RankClaim, claim_rank
 from zpala.transport.discovery import SLURM, read_hosts
 from zpala.transport.keys import secret_keys
+from zpala.transport.rank_claim import RankClaim, claim_rank
 from zpala.transport.topology_files import load_topology
 
 NO_END = 2**62  # a number of steps that is never reached: the training loop decides when it ends

@@ -169,7 +169,7 @@ def launch(
       zpala launch --env CartPole-v1 --algorithm ppo -n 2 --target-return 475
       zpala launch --env my_env.py:make --peers hosts.txt
     """
-    from zpala.cluster.preload import preload_nodes
+    from zpala.cluster.fork_server_preload import preload_nodes
     from zpala.system.child_process import kill_fork_server
     from zpala.system.signals import end_on_signals
 

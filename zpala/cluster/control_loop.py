@@ -45,8 +45,8 @@ from zpala.cluster.status import advice_of
 from zpala.errors import ExitCode
 from zpala.gossip.hosts import labels_of
 from zpala.runs.directory import STOP_REQUEST, node_path
-from zpala.runs.follower import NodeFollower
 from zpala.runs.log_file import parse_log_line
+from zpala.runs.log_tailing import NodeFollower
 from zpala.runs.process_status import read_process_facts
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, exit_status_after, signal_name
 

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from zpala.cluster.action_executor import ActionExecutor
 from zpala.cluster.control_loop import ControlLoop, signals
 from zpala.cluster.env_preflight import EnvPreflightReport, preflight_as_job, preflight_here
+from zpala.cluster.fork_server_preload import preload_nodes
 from zpala.cluster.launch_display import Display, zpala_executable
 from zpala.cluster.local_backend import LocalBackend
 from zpala.cluster.plan import (
@@ -35,7 +36,6 @@ from zpala.cluster.plan import (
     load_plan,
     new_plan,
 )
-from zpala.cluster.preload import preload_nodes
 from zpala.cluster.reconciler import DesiredState, Goal, ObservedStatus
 from zpala.cluster.remote.connection import with_real_address
 from zpala.cluster.remote.shipping import data_files
@@ -51,6 +51,7 @@ from zpala.node.setup.ignored_settings import advice_on_algorithm
 from zpala.node.setup.resume import Invocation, choose_run, has_finished
 from zpala.node.start import check_wandb
 from zpala.runs import code_snapshot
+from zpala.runs.code_trust import note_as_trusted
 from zpala.runs.directory import (
     STOP_REQUEST,
     UNFETCHED,
@@ -65,12 +66,11 @@ from zpala.runs.directory import (
 )
 from zpala.runs.manifest import DataFile, make_manifest
 from zpala.runs.rendezvous import facts_of, hosts_of, new_facts, written_by_owner
-from zpala.runs.trust import note_as_trusted
 from zpala.system.signals import exit_status_after, signal_name
 from zpala.system.stdio import own_stdout, print_result
 from zpala.system.tables_and_progress import progress
-from zpala.transport.binding import reserved_ports
 from zpala.transport.discovery import read_hosts
+from zpala.transport.rank_claim import reserved_ports
 from zpala.transport.topology_files import load_topology
 
 if TYPE_CHECKING:

@@ -39,8 +39,8 @@ from zpala.node.reporting.evaluation import describe_best
 from zpala.node.setup.resume import has_finished
 from zpala.runs.checkpoints import checkpoint_paths
 from zpala.runs.directory import node_path
-from zpala.runs.follower import NUMBER_MAX, last_row
 from zpala.runs.log_file import LogLine
+from zpala.runs.log_tailing import NUMBER_MAX, last_row
 from zpala.runs.metrics_log import (
     as_line,
     describe_training_return,

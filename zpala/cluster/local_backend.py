@@ -15,8 +15,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
+from zpala.cluster.fork_server_preload import preload_nodes
 from zpala.cluster.plan import LaunchPlan
-from zpala.cluster.preload import preload_nodes
 from zpala.cluster.reconciler import NodeAction, ObservedStatus, ProcessStage, SignalNode, StartNode, ended
 from zpala.cluster.timeouts import stop_limit_s
 from zpala.config.sections import Config

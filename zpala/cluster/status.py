@@ -32,7 +32,7 @@ from zpala.gossip.membership import WARM_UPDATES, Liveness
 from zpala.gossip.messages import PeerStatus, Status
 from zpala.gossip.phases import LEARNING
 from zpala.runs.directory import UNFETCHED, Launcher, node_path, read_facts
-from zpala.runs.follower import last_row
+from zpala.runs.log_tailing import last_row
 from zpala.runs.metrics_log import format_number, format_training_return, returns_of, summarise, training_return
 from zpala.runs.process_status import read_process_facts
 from zpala.runs.rendezvous import facts_of

@@ -24,7 +24,7 @@ from zpala.system.cgroups import available_cores, cpu_name
 from zpala.system.memory import used_bytes
 from zpala.system.stdio import print_result
 from zpala.system.waiting import waiting_for
-from zpala.transport.binding import reserved_ports
+from zpala.transport.rank_claim import reserved_ports
 
 if TYPE_CHECKING:
     from zpala.node.reporting.metrics import BenchmarkTotals

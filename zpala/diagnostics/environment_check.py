@@ -39,7 +39,7 @@ from zpala.environments.stepping.preflight import (
 from zpala.errors import ConfigError, EnvironmentFailed
 from zpala.node.setup.build import check_parts
 from zpala.rl.action_spaces import Box
-from zpala.rl.observations import is_image, unpack
+from zpala.rl.observation_layout import is_image, unpack
 from zpala.rl.spec import MASK, EnvironmentSpec
 from zpala.system.cgroups import available_cores
 from zpala.system.tables_and_progress import progress

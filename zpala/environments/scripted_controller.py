@@ -16,10 +16,10 @@ from numpy.typing import NDArray
 
 from zpala.environments.settings import ControllerSetting
 from zpala.environments.spaces.actions import sizes, starts
-from zpala.environments.spaces.formats import StorageFormat
+from zpala.environments.spaces.storage_format import StorageFormat
 from zpala.errors import ConfigError
 from zpala.rl.action_spaces import Actions
-from zpala.rl.observations import unpack
+from zpala.rl.observation_layout import unpack
 from zpala.rl.spec import MASK
 from zpala.system.user_code.imports import load
 from zpala.system.user_code.references import CodeReference

@@ -11,7 +11,7 @@ import numpy as np
 
 from zpala.errors import ConfigError
 from zpala.experience.files import LogFileChunk, LogFileHeader, log_files, read_file
-from zpala.experience.steps import IMPORTED, VERSION, StepFormat, Steps
+from zpala.experience.transition_records import IMPORTED, VERSION, StepFormat, Steps
 from zpala.gossip.messages import LogId
 
 PART_BYTES = 2**21

@@ -13,7 +13,9 @@ from numpy.typing import NDArray
 
 from zpala.experience.files import CHUNK_BYTES, LogWriter
 from zpala.experience.replay import LogReplayBuffer
-from zpala.experience.steps import (
+from zpala.experience.strategies.pending_steps import Batch, EncodedTransition
+from zpala.experience.strategies.strategy import Strategy
+from zpala.experience.transition_records import (
     IMPORTED,
     SLOT,
     VERSION,
@@ -23,8 +25,6 @@ from zpala.experience.steps import (
     Steps,
     places_of_whole_fragments,
 )
-from zpala.experience.strategies.pending_steps import Batch, EncodedTransition
-from zpala.experience.strategies.strategy import Strategy
 from zpala.gossip.events import TransitionChunk
 from zpala.gossip.messages import LogId
 from zpala.gossip.transition_store import TransitionStore

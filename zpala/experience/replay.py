@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from zpala.experience.steps import IMPORTED, NEXT, VERSION, Numbers, Steps, TrajectoryLinker
+from zpala.experience.transition_records import IMPORTED, NEXT, VERSION, Numbers, Steps, TrajectoryLinker
 from zpala.gossip.messages import LogId
 from zpala.gossip.transition_store import TransitionStore
 from zpala.rl.learning.replay_buffer import ReplayBuffer, Transitions

@@ -27,8 +27,8 @@ from typing import NamedTuple
 from zpala.gossip.episode_statistics import ClusterEpisodes
 from zpala.gossip.events import ClusterView, RunStepCounts
 from zpala.gossip.exchange import Exchanges
+from zpala.gossip.experience_replication import FIRST_ROUND_TRIP_S, LogReplicator
 from zpala.gossip.failure_detector import FailureDetector
-from zpala.gossip.log_replication import FIRST_ROUND_TRIP_S, LogReplicator
 from zpala.gossip.membership import NodeState
 from zpala.gossip.messages import (
     AGE_UNIT_S,

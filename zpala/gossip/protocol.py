@@ -34,10 +34,10 @@ from zpala.gossip.events import (
     Terminate,
 )
 from zpala.gossip.exchange import Exchanges
+from zpala.gossip.experience_replication import PAYLOAD_BYTES, LogReplicator
 from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.heartbeats import Heartbeats, ProcessTable
 from zpala.gossip.hosts import HostList
-from zpala.gossip.log_replication import PAYLOAD_BYTES, LogReplicator
 from zpala.gossip.membership import WARM_UPDATES, Liveness, Member, Membership, NodeState
 from zpala.gossip.overlay_repair import OverlayRepair
 from zpala.gossip.partners import PartnerSelector

@@ -16,7 +16,7 @@ from pydantic import TypeAdapter
 
 from zpala.averaging.connection import GossipConnection
 from zpala.callback import Callback, FinishedEpisode
-from zpala.environments.wrapping.attributes import Arguments, AttributeOverride
+from zpala.environments.wrapping.attribute_overrides import Arguments, AttributeOverride
 from zpala.environments.wrapping.wrapper_state import decoded, encoded
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.messages import ARGUMENTS_MAX_BYTES, EnvArgsUpdate

@@ -44,10 +44,10 @@ from zpala.node.setup.experience_log import (
 )
 from zpala.node.setup.preparation import InitialPeers, NodeSetup
 from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
-from zpala.node.setup.strategy_choice import why_no_log
+from zpala.node.setup.sharing_strategy import why_no_log
 from zpala.node.shutdown import ShutdownHandler, exit_code_of, log_error
 from zpala.node.state.averaged_model import NodeModel
-from zpala.node.state.environment_states import EnvironmentStates
+from zpala.node.state.env_wrapper_states import EnvironmentStates
 from zpala.node.state.replay_checkpoints import ReplayCheckpointer
 from zpala.node.state.restore import (
     all_checkpoints,
@@ -62,13 +62,13 @@ from zpala.rl.learning.algorithm import reseed
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.rl.seeding import environment_seeds, seed_process
 from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder
+from zpala.runs.code_trust import note_as_trusted
 from zpala.runs.directory import STOP_REQUEST, ResumeMode, create_node_directory
 from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.manifest import add_revision, newest_manifest
 from zpala.runs.metrics_log import MetricsLog
-from zpala.runs.trust import note_as_trusted
 from zpala.runs.wandb_upload import WandbUpload
-from zpala.system.logging_guard import restore_loggers
+from zpala.system.logging_setup import restore_loggers
 from zpala.system.signals import SAME_SIGNAL_S
 from zpala.system.threads import ThreadSupervisor
 from zpala.system.waiting import waiting_for

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from zpala.errors import ConfigError, Error, ExitCode, Interrupted, RunDirectoryError
-from zpala.system.logging_guard import restore_loggers
+from zpala.system.logging_setup import restore_loggers
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, exit_status_after, signal_name
 
 PREPARATION_LIMIT_S = 3.0

@@ -9,7 +9,7 @@ from typing import Literal
 
 import numpy as np
 
-from zpala.runs.ranking import Outcome
+from zpala.runs.model_ranking import Outcome
 
 CONFIDENCE = 0.95
 ROUNDING = 1e-9  # Returns count as equal if they differ by less than this share of their size.

@@ -32,8 +32,8 @@ from zpala.results.rollouts import (
     turns,
 )
 from zpala.rl.action_spaces import NO_BOUND
+from zpala.runs.code_trust import settings_for_comparing
 from zpala.runs.trained_models import TrainedModel, load_agents, load_trained
-from zpala.runs.trust import settings_for_comparing
 from zpala.system.tables_and_progress import progress
 
 if TYPE_CHECKING:

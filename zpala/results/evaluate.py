@@ -43,9 +43,10 @@ from zpala.results.comparison import Comparison, compare
 from zpala.results.rollouts import PolicyStep, compare_with_training, controller_turns, load_agent, playing_pool, turns
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.checkpoints import Checkpoint
+from zpala.runs.code_trust import settings_for_comparing
 from zpala.runs.manifest import Manifest
 from zpala.runs.metrics_log import format_number, format_return
-from zpala.runs.ranking import Outcome
+from zpala.runs.model_ranking import Outcome
 from zpala.runs.trained_models import (
     Parameters,
     are_separate_runs,
@@ -55,7 +56,6 @@ from zpala.runs.trained_models import (
     mean_parameters,
     wrapper_states_of,
 )
-from zpala.runs.trust import settings_for_comparing
 from zpala.system.cgroups import available_cores
 from zpala.system.device_choice import try_device
 from zpala.system.global_state import torch_threads

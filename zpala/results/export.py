@@ -24,8 +24,8 @@ from torch.onnx.errors import OnnxExporterError
 
 from zpala.environments.spaces.action_memory import PART
 from zpala.environments.spaces.actions import sizes, starts
-from zpala.environments.spaces.formats import StorageFormat
 from zpala.environments.spaces.observations import SINGLE_PART, BoxEncoder, LeafEncoder, OneHotEncoder
+from zpala.environments.spaces.storage_format import StorageFormat
 from zpala.errors import ConfigError
 from zpala.results.output_files import writing
 from zpala.results.policy import Policy

@@ -16,11 +16,11 @@ from gymnasium import spaces
 from numpy.typing import ArrayLike, NDArray
 
 from zpala.environments.spaces.actions import sizes, starts
-from zpala.environments.spaces.formats import StorageFormat
 from zpala.environments.spaces.observations import BoxEncoder, leaves
+from zpala.environments.spaces.storage_format import StorageFormat
 from zpala.errors import RunDirectoryError
 from zpala.experience.files import ArrayLayout, LogFileChunk, SpaceLayout, read_files
-from zpala.experience.steps import EPISODE, NEXT, RESTART, SLOT, STEP, Steps
+from zpala.experience.transition_records import EPISODE, NEXT, RESTART, SLOT, STEP, Steps
 from zpala.gossip.messages import LogId
 from zpala.runs.directory import check_run_format, node_directories
 from zpala.runs.process_status import ProcessStatus, read_process_facts

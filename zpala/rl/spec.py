@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from zpala.rl.action_spaces import Actions, ActionSpace, Box
-from zpala.rl.observations import ObservationPart, aligned, describe_array, is_image, unpack
+from zpala.rl.observation_layout import ObservationPart, aligned, describe_array, is_image, unpack
 
 MASK = "action_mask"  # The name of the action mask, in a stored observation and in ``info``.
 CONTROLLER_ACTION = "controller_action"

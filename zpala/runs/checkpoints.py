@@ -56,7 +56,7 @@ from zpala.config.score_metrics import RETURN, ScoreMetric, parse_measure
 from zpala.errors import RunDirectoryError
 from zpala.gossip.messages import FINISH_REASONS
 from zpala.runs.directory import FORMAT_VERSION, REPLAY_FILE, check_format
-from zpala.runs.ranking import best_of
+from zpala.runs.model_ranking import best_of
 from zpala.runs.retention import DEFAULT_LIMIT, NEWEST, retained
 from zpala.system.paths import file_digest, flush_to_disk
 from zpala.version import __version__

@@ -26,10 +26,10 @@ from zpala.runs.checkpoints import (
     named_folder,
     refers_to_best,
 )
+from zpala.runs.code_trust import settings_of_agent
 from zpala.runs.directory import directory_name, node_directories
 from zpala.runs.manifest import Manifest, describe_differences, parse_manifest
 from zpala.runs.rendezvous import facts_of, started_runs
-from zpala.runs.trust import settings_of_agent
 from zpala.transport.discovery import read_hosts
 
 LATE_S = 600.0  # tolerated delay of a checkpoint, in addition to the wait for an update

@@ -21,9 +21,9 @@ from contextlib import contextmanager, suppress
 import numpy as np
 import torch
 
+from zpala.system.added_sys_paths import note_added_folders
 from zpala.system.fork_safe_lock import ForkSafeLock
-from zpala.system.logging_guard import restore_loggers
-from zpala.system.search_path import note_added_folders
+from zpala.system.logging_setup import restore_loggers
 
 # Hold this lock while building a network: PyTorch draws initial weights from its global random generator.
 network_lock = ForkSafeLock()

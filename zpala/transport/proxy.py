@@ -27,8 +27,8 @@ from zpala.gossip.topology import Topology
 from zpala.system.threads import BackgroundThread, ThreadSupervisor
 from zpala.transport import sockets
 from zpala.transport.authentication import Authenticator, HandshakeFailures
-from zpala.transport.binding import RankClaim
 from zpala.transport.links import OutgoingLinks
+from zpala.transport.rank_claim import RankClaim
 
 POLL_MAX_S: Final = 0.1
 MESSAGES_PER_TURN: Final = 32  # the most messages read from a socket before the next one

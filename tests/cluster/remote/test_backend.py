@@ -18,7 +18,7 @@ from zpala.cluster.plan import new_plan
 from zpala.cluster.reconciler import FetchFiles, ProcessStage, SignalNode
 from zpala.cluster.remote import mirror
 from zpala.cluster.remote.backend import SshBackend, _RemoteFolder
-from zpala.cluster.remote.files import DirectoryStore, FileChanged, FileInfo, Range, copy, node_files
+from zpala.cluster.remote.file_sync import DirectoryStore, FileChanged, FileInfo, Range, copy, node_files
 from zpala.errors import Error, RunDirectoryError
 from zpala.experience.files import LogWriter, log_files
 from zpala.gossip.hosts import parse_hosts

@@ -11,7 +11,7 @@ import pytest
 from tests.faults.machines import make_key
 from zpala.cluster.plan import exported, load_plan, new_plan
 from zpala.cluster.remote.connection import with_real_address
-from zpala.cluster.remote.files import DirectoryStore, FileChanged
+from zpala.cluster.remote.file_sync import DirectoryStore, FileChanged
 from zpala.cluster.remote.shipping import UploadBundle, data_files
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError

@@ -15,7 +15,7 @@ from zpala.rl.algorithms.sac import SAC, SACSettings
 from zpala.rl.learning.algorithm import Context
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import TwinCritics
-from zpala.rl.observations import ObservationPart
+from zpala.rl.observation_layout import ObservationPart
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
 

@@ -18,7 +18,7 @@ from tests.rl.rollouts import (
 )
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.models.activation_cache import ActivationCache, CachedConv2d
-from zpala.rl.observations import ObservationPart
+from zpala.rl.observation_layout import ObservationPart
 from zpala.rl.rollout import Rollout
 
 

@@ -12,7 +12,7 @@ from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ActorCritic, Preprocessor
 from zpala.rl.models.normalizer import HORIZON, Normalizer
 from zpala.rl.models.trunks import CombinedTrunk
-from zpala.rl.observations import ObservationPart
+from zpala.rl.observation_layout import ObservationPart
 from zpala.rl.spec import EnvironmentSpec
 
 

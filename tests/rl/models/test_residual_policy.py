@@ -19,7 +19,7 @@ from zpala.config.precedence import load_config
 from zpala.rl.action_spaces import Box
 from zpala.rl.models.normalizer import BackgroundSubtraction
 from zpala.rl.models.residual_policy import ResidualGaussian
-from zpala.rl.observations import unpack
+from zpala.rl.observation_layout import unpack
 from zpala.rl.rollout import Rollout
 
 TANK = "tests.environments.tank:Tank"

@@ -29,7 +29,7 @@ from zpala.cluster.reconciler import (
 )
 from zpala.cluster.remote import messages
 from zpala.cluster.remote.connection import SshConnection, Unreachable
-from zpala.cluster.remote.files import (
+from zpala.cluster.remote.file_sync import (
     FILES_PER_MESSAGE,
     DirectoryStore,
     FileChanged,

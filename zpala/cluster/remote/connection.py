@@ -29,8 +29,8 @@ from zpala.cluster.timeouts import CLOSE_S
 from zpala.errors import ConfigError, Error, ExitCode, NetworkError, SecurityError
 from zpala.gossip.hosts import LOOPBACK, Host, HostList, parse_hosts
 from zpala.system.stdio import printable
-from zpala.transport.binding import LocalMachine
 from zpala.transport.dns import is_numeric, look_up_all
+from zpala.transport.rank_claim import LocalMachine
 from zpala.version import exact_version
 
 LOGIN_S = 15.0  # timeout of the ssh login

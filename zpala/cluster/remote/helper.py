@@ -29,7 +29,7 @@ from typing import Any
 from zpala.cluster.direct_query_backend import DirectQueryBackend
 from zpala.cluster.reconciler import ProcessStage
 from zpala.cluster.remote import messages
-from zpala.cluster.remote.files import PARTIAL, DirectoryStore, digest_of, node_files
+from zpala.cluster.remote.file_sync import PARTIAL, DirectoryStore, digest_of, node_files
 from zpala.cluster.remote.messages import NodeSnapshot, RelayedStatus, RemotePaths, RpcReply
 from zpala.cluster.timeouts import CLOSE_S
 from zpala.errors import Error, NetworkError
@@ -41,8 +41,8 @@ from zpala.runs.process_status import read_process_facts
 from zpala.system.output_rate_limit import PIPE_BYTES
 from zpala.system.stdio import STDERR, STDOUT
 from zpala.system.watchdog import MARK
-from zpala.transport.binding import PortInUse, claim_rank
 from zpala.transport.keys import read_key
+from zpala.transport.rank_claim import PortInUse, claim_rank
 from zpala.version import exact_version
 
 IDLE_S = 30  # The helper stops serving after this much silence; sshd may need hours to notice a dead link.

@@ -14,7 +14,7 @@ import msgpack
 from pydantic import BaseModel, Field, NonNegativeInt
 
 from zpala.cluster.reconciler import ProcessStage
-from zpala.cluster.remote.files import CHECKPOINT, CHUNK_BYTES, GROWING, REPLACED, FileInfo
+from zpala.cluster.remote.file_sync import CHECKPOINT, CHUNK_BYTES, GROWING, REPLACED, FileInfo
 
 GREETING: Final = b"zpala-helper "  # the prefix of the helper's first line, before its version
 FAREWELL: Final = b"zpala-helper waits for its node\n"  # The helper writes this to stderr when it stops serving.

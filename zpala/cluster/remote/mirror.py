@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from zpala.cluster.reconciler import ProcessStage
-from zpala.cluster.remote.files import (
+from zpala.cluster.remote.file_sync import (
     GROWING,
     RESERVE_BYTES,
     STEPS,

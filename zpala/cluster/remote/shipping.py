@@ -17,7 +17,7 @@ from rich import filesize
 
 from zpala.cluster.plan import LaunchPlan
 from zpala.cluster.remote import messages
-from zpala.cluster.remote.files import DirectoryStore, FileInfo, FileStore, copy, digest_of
+from zpala.cluster.remote.file_sync import DirectoryStore, FileInfo, FileStore, copy, digest_of
 from zpala.config.toml_files import toml_document, toml_tables
 from zpala.errors import ConfigError, list_names
 from zpala.gossip.hosts import Host

@@ -34,7 +34,7 @@ from zpala.gossip.hosts import Host
 from zpala.gossip.membership import Liveness
 from zpala.gossip.messages import Status
 from zpala.gossip.phases import Phase
-from zpala.runs.follower import GrowingFile, last_lines
+from zpala.runs.log_tailing import GrowingFile, last_lines
 from zpala.runs.rendezvous import BEAT_S, VISIBLE_S, Rendezvous, RendezvousEntry, facts_of, hosts_of
 from zpala.system.stdio import printable
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from zpala.errors import ConfigError, NetworkError, SlurmStateUnknown, SlurmUnanswered
-from zpala.runs.follower import last_lines
+from zpala.runs.log_tailing import last_lines
 from zpala.runs.rendezvous import Rendezvous, RendezvousEntry, node_name, rank_of
 from zpala.system.stdio import printable
 from zpala.system.torch_env_vars import torch_variables

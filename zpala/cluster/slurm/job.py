@@ -37,8 +37,8 @@ from zpala.cluster.timeouts import CHECKPOINT_S
 from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, SlurmUnanswered, describe_status
 from zpala.runs.code_snapshot import snapshot_variables
 from zpala.runs.directory import REPLAY_FILE, node_path, unwritable, write_atomically
-from zpala.runs.follower import GrowingFile
 from zpala.runs.log_file import FOLLOWED_VARIABLE, FORMATTER, parse_log_line
+from zpala.runs.log_tailing import GrowingFile
 from zpala.runs.rendezvous import VISIBLE_S, Rendezvous, RendezvousEntry, node_name, written_by_owner
 from zpala.system.signals import ending_signals
 from zpala.system.slurm_allocation import allocated_bytes

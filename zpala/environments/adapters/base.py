@@ -17,9 +17,9 @@ from numpy.typing import NDArray
 
 from zpala.environments.adapters.episode_metrics import metrics_of
 from zpala.environments.registry import OLD_GYM
-from zpala.environments.spaces.formats import StorageFormat
+from zpala.environments.spaces.storage_format import StorageFormat
 from zpala.environments.step_validation import NonFiniteError, finite_reward, values_of
-from zpala.environments.wrapping.attributes import AttributeUpdater
+from zpala.environments.wrapping.attribute_overrides import AttributeUpdater
 from zpala.environments.wrapping.wrappers import inner_rewards
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.rollout import StepOutputs

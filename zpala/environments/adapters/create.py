@@ -22,8 +22,8 @@ from zpala.environments.adapters.multi_agent import PettingZooAdapter
 from zpala.environments.adapters.vector import NAME_ONE_ENVIRONMENT, VectorEnvAdapter
 from zpala.environments.registry import OLD_GYM, AtariGame, Factory, resolve
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.spaces.formats import StorageFormat, spec_of
 from zpala.environments.spaces.observations import describe_spaces
+from zpala.environments.spaces.storage_format import StorageFormat, spec_of
 from zpala.environments.wrapping.unwrap import is_parallel, is_turn_based
 from zpala.environments.wrapping.wrappers import wrap, wrap_agents, wrapper_label
 from zpala.errors import UnsupportedEnvironment

@@ -41,7 +41,7 @@ from zpala.environments.spaces.action_memory import PART
 from zpala.environments.spaces.actions import sizes, starts
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.action_spaces import NO_BOUND, format_numbers
-from zpala.rl.observations import IMAGE_MIN, ObservationPart, aligned, unpack
+from zpala.rl.observation_layout import IMAGE_MIN, ObservationPart, aligned, unpack
 
 ONE_HOT_MAX = 100_000  # The largest length of a one-hot vector.
 SINGLE_PART = "observation"  # the part name of a single-array observation when action memory is on

@@ -30,14 +30,14 @@ from zpala.environments.adapters.base import EnvAdapter
 from zpala.environments.adapters.create import is_vector, takes_num_envs
 from zpala.environments.adapters.instance_identity import Instance
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.spaces.formats import StorageFormat
+from zpala.environments.spaces.storage_format import StorageFormat
 from zpala.environments.stepping.actor import ActiveCall, Actor, ActorRuntime
 from zpala.environments.stepping.crashes import Crash, CrashMonitor, controller_error
 from zpala.environments.stepping.episodes import Episode, EpisodeTracker
 from zpala.environments.stepping.runner import RunnerReply, RunnerRequest, RunnerSpec, StartRequest, StartResult
 from zpala.environments.stepping.timeouts import PATIENCE, CallKind, CallTimeouts, RetryState, outage_s
 from zpala.environments.stepping.worker import INTERRUPT_S
-from zpala.environments.wrapping.attributes import ANY_NAME, Arguments
+from zpala.environments.wrapping.attribute_overrides import ANY_NAME, Arguments
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
 from zpala.rl.rollout import StepOutputs

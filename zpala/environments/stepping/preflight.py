@@ -32,7 +32,7 @@ from zpala.environments.adapters.instance_identity import (
 from zpala.environments.adapters.loop_env import LoopEnv
 from zpala.environments.registry import AtariGame, resolve
 from zpala.environments.settings import WORKERS_MAX, EnvironmentConfig
-from zpala.environments.spaces.formats import StorageFormat
+from zpala.environments.spaces.storage_format import StorageFormat
 from zpala.environments.stepping.actor import Actor
 from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import Pool, PoolOptions

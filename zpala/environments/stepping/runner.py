@@ -25,10 +25,10 @@ from zpala.environments.adapters.create import create_simulator, describe_simula
 from zpala.environments.adapters.instance_identity import Instance
 from zpala.environments.scripted_controller import ControllerRunner
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.spaces.formats import StorageFormat
+from zpala.environments.spaces.storage_format import StorageFormat
 from zpala.environments.stepping.crashes import Crash
 from zpala.environments.stepping.timeouts import CallKind
-from zpala.environments.wrapping.attributes import Arguments
+from zpala.environments.wrapping.attribute_overrides import Arguments
 from zpala.environments.wrapping.wrapper_state import WrapperState, is_finite, load_wrapper_state, read_wrapper_state
 from zpala.errors import ConfigError, UnsupportedEnvironment
 from zpala.rl.rollout import StepOutputs

@@ -100,7 +100,7 @@ def wrap(env: gymnasium.Env[Any, Any], wrappers: Sequence[str]) -> gymnasium.Env
 
 def wrap_agents(env: Any, wrappers: Sequence[str]) -> tuple[Any, Any]:
     """Returns a ``ParallelEnv`` inside ``wrappers``, and the ``RecordRawAgentRewards`` below them."""
-    from zpala.environments.wrapping.agent_rewards import RecordRawAgentRewards  # PettingZoo is optional.
+    from zpala.environments.wrapping.raw_agent_rewards import RecordRawAgentRewards  # PettingZoo is optional.
 
     inner = None
     if wrappers:

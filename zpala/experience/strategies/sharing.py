@@ -17,7 +17,7 @@ from zpala.experience.progress import ProgressCounters
 from zpala.experience.strategies.pending_steps import Batch, Stream
 from zpala.experience.strategies.strategy import TURN_S, GossipLink, RoundSettings, Sampler, Strategy
 from zpala.gossip.events import ClusterView
-from zpala.gossip.log_replication import DIGEST_INTERVAL_S
+from zpala.gossip.experience_replication import DIGEST_INTERVAL_S
 from zpala.gossip.messages import LogId, RoundStatus
 
 # Backpressure: the environments pause when this many rounds of transitions wait for any model to learn from them. A

@@ -19,9 +19,9 @@ from torch import Tensor
 from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import ActorGroup, Pool
 from zpala.experience.log import ExperienceLog
-from zpala.experience.steps import STAMP
 from zpala.experience.strategies.pending_steps import Batch
 from zpala.experience.strategies.strategy import GossipLink
+from zpala.experience.transition_records import STAMP
 from zpala.node.loop.episode_order import EpisodeOrder
 from zpala.node.loop.updates import Updater
 from zpala.rl.learning.algorithm import Algorithm

@@ -1,9 +1,9 @@
 """Compiles the algorithm's acting and learning functions (*steps*) in a long run, if they take much of its time.
 
 Meanwhile, training continues with the plain (eager) steps. A step's compiled form is a shared library. The learner only
-traces a step (``rl/learning/tracing.py``). A child process compiles the trace, so the node stays responsive to peers
-and signals, and never allocates the compiler's memory. The compiled libraries stay in a cache folder, which all nodes
-and runs of the user on this machine share. A file lock lets only one node compile at a time.
+traces a step (``rl/learning/aot_compilation.py``). A child process compiles the trace, so the node stays responsive to
+peers and signals, and never allocates the compiler's memory. The compiled libraries stay in a cache folder, which all
+nodes and runs of the user on this machine share. A file lock lets only one node compile at a time.
 
 With ``run.deterministic``, a step is compiled either before its first use or never, because the two
 forms round differently.
@@ -39,7 +39,7 @@ from zpala.system.memory import free_bytes
 from zpala.system.threads import POLL_INTERVAL_S
 
 if TYPE_CHECKING:  # It imports private names of PyTorch, whose absence must not stop a node.
-    from zpala.rl.learning.tracing import Function, Trace, TracedGraph
+    from zpala.rl.learning.aot_compilation import Function, Trace, TracedGraph
 
 CACHE_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
 LOOK_UP_AFTER_S = 5.0  # training time before a node looks for libraries in the cache
@@ -203,7 +203,7 @@ class Compiler(Executor):
             return
         try:
             if step.trace is None:
-                from zpala.rl.learning.tracing import Trace
+                from zpala.rl.learning.aot_compilation import Trace
 
                 step.trace = Trace(step.function, step.inputs, step.fixed, self._flat)
                 step.library = _cache_folder() / f"{step.trace.digest(cpu_name())}.so"
@@ -279,7 +279,7 @@ class _Job:
 def _build(connection: Connection, program: TracedGraph, library: Path) -> None:
     """Runs in the child process: compiles ``program`` into ``library``, or sends the parent the reason why it can't."""
     try:
-        from zpala.rl.learning.tracing import build_library
+        from zpala.rl.learning.aot_compilation import build_library
 
         build_library(program, library)
     except Exception as error:  # PyTorch raises many types.

@@ -17,7 +17,7 @@ from zpala.gossip.hosts import HostList, labels_of
 from zpala.gossip.messages import FINISH_REASONS, EndReason
 from zpala.runs.log_file import FORMATTER, LogFile
 from zpala.runs.metrics_log import Row, describe_training_return, format_line
-from zpala.system.logging_guard import set_handlers
+from zpala.system.logging_setup import set_handlers
 from zpala.system.stdio import print_error, print_result
 
 _SHORT_FORMATTER = logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S")

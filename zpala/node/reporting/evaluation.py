@@ -55,7 +55,7 @@ from zpala.runs.metrics_log import (
     EVAL_RETURN,
     format_evaluation,
 )
-from zpala.runs.ranking import best_of, is_measured
+from zpala.runs.model_ranking import best_of, is_measured
 from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod, start_fork_server
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.waiting import WaitNotices

@@ -14,7 +14,7 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from zpala.runs.directory import write_atomically
-from zpala.runs.ranking import Outcome
+from zpala.runs.model_ranking import Outcome
 
 HISTORY_FILE = "evaluations.json"
 

@@ -15,7 +15,7 @@ from zpala.node.reporting.episode_length_check import EpisodeLengthCheck
 from zpala.node.reporting.evaluation import Evaluator
 from zpala.node.reporting.metrics import MetricsAggregator, gossip_row
 from zpala.runs.metrics_log import EVAL, MetricsLog, Row, returns_of
-from zpala.system.logging_guard import restore_loggers
+from zpala.system.logging_setup import restore_loggers
 
 
 @dataclass(kw_only=True)

@@ -27,7 +27,7 @@ from zpala.node.loop.updates import ReplayUpdater, Updater
 from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.setup.experience_log import log_replay_bytes
 from zpala.node.setup.ignored_settings import refuse_unusable_network
-from zpala.node.setup.strategy_choice import steps_unevenly, why_no_log_replay
+from zpala.node.setup.sharing_strategy import steps_unevenly, why_no_log_replay
 from zpala.rl.compatibility import refuse_combinations
 from zpala.rl.learning.algorithm import Algorithm, Context
 from zpala.rl.learning.cuda_graphs import CudaRecorder, GraphExecutor

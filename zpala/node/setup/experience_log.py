@@ -16,7 +16,7 @@ import numpy as np
 import torch
 
 from zpala.config.sections import Config
-from zpala.environments.spaces.formats import StorageFormat
+from zpala.environments.spaces.storage_format import StorageFormat
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.experience.earlier_runs import ImportedSteps, read_runs
 from zpala.experience.files import (
@@ -32,15 +32,15 @@ from zpala.experience.files import (
 from zpala.experience.log import ExperienceLog
 from zpala.experience.progress import ProgressCounters
 from zpala.experience.replay import LogReplayBuffer
-from zpala.experience.steps import IMPORTED, VERSION, StepFormat, Steps
 from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.sharing import SharingStrategy
 from zpala.experience.strategies.strategy import RoundSettings, Strategy
+from zpala.experience.transition_records import IMPORTED, VERSION, StepFormat, Steps
 from zpala.gossip.events import TransitionChunk
 from zpala.gossip.messages import LogId
 from zpala.gossip.transition_store import INDEX_BYTES, TransitionStore
 from zpala.node.loop.node_count_scaling import NodeCountScaling
-from zpala.node.setup.strategy_choice import choose_strategy, why_no_log, why_no_log_replay
+from zpala.node.setup.sharing_strategy import choose_strategy, why_no_log, why_no_log_replay
 from zpala.results.transition_table import units_of
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.off_policy import OffPolicy

@@ -24,7 +24,7 @@ from zpala.rl.models.critics import TwinMLP
 from zpala.rl.models.networks import ActorCritic, Network
 from zpala.rl.models.settings import NETWORK_NAMES
 from zpala.rl.models.trunks import IMAGE_TRUNKS, MLP
-from zpala.rl.observations import IMAGE_MIN, is_image
+from zpala.rl.observation_layout import IMAGE_MIN, is_image
 from zpala.rl.registry import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
 

@@ -47,8 +47,8 @@ from zpala.system.memory import MemoryLimit, free_bytes, total_bytes
 from zpala.system.process_tuning import prepare_process, share_of_cores
 from zpala.system.slurm_allocation import allocated_cores, lacks_gpu
 from zpala.system.waiting import waiting_for
-from zpala.transport.binding import LocalMachine, RankClaim, claim_rank
 from zpala.transport.keys import secret_keys
+from zpala.transport.rank_claim import LocalMachine, RankClaim, claim_rank
 from zpala.transport.status_client import ask
 from zpala.transport.topology_files import load_topology
 

@@ -38,9 +38,9 @@ from zpala.runs.rendezvous import (
     rank_of,
 )
 from zpala.system.stdio import print_error
-from zpala.transport.binding import RankClaim, listen_anywhere
 from zpala.transport.keys import key_in_memory
 from zpala.transport.proxy import Proxy
+from zpala.transport.rank_claim import RankClaim, listen_anywhere
 from zpala.transport.topology_files import load_topology
 
 POLL_S = 2.0

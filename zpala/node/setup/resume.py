@@ -30,6 +30,7 @@ from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import FINISH_REASONS
 from zpala.runs.checkpoints import is_checkpoint, newest_state
+from zpala.runs.code_trust import settings_for_resuming
 from zpala.runs.directory import (
     RUNS,
     UNFETCHED,
@@ -46,7 +47,6 @@ from zpala.runs.directory import (
 from zpala.runs.manifest import Differences, Manifest, describe_differences, newest_manifest, task_checksum
 from zpala.runs.process_status import read_process_facts
 from zpala.runs.rendezvous import Rendezvous, facts_of
-from zpala.runs.trust import settings_for_resuming
 from zpala.system.paths import user_path
 from zpala.transport.discovery import read_hosts
 

@@ -16,7 +16,7 @@ from zpala.environments.registry import is_atari, resolve
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import ConfigError, Error
 from zpala.gossip.events import INHERITED
-from zpala.node.state.environment_states import WRAPPERS
+from zpala.node.state.env_wrapper_states import WRAPPERS
 from zpala.node.state.restore import check_resumable
 from zpala.node.state.training_state import LoadScope, SavedState
 from zpala.rl.models.flat_parameters import matching

@@ -12,7 +12,7 @@ import torch
 
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, RunDirectoryError
-from zpala.node.state.environment_states import WRAPPERS
+from zpala.node.state.env_wrapper_states import WRAPPERS
 from zpala.node.state.training_state import LoadScope, SavedState, TrainingState
 from zpala.rl.learning.hyperparameters import schedules, value_at
 from zpala.rl.models.networks import Network

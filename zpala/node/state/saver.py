@@ -21,7 +21,7 @@ import torch
 from zpala.config.sections import RunConfig
 from zpala.experience.progress import ProgressCounters
 from zpala.gossip.messages import EndReason
-from zpala.node.state.environment_states import WRAPPERS
+from zpala.node.state.env_wrapper_states import WRAPPERS
 from zpala.node.state.replay_checkpoints import ReplayCheckpointer
 from zpala.node.state.training_state import LoadScope, TrainingState
 from zpala.runs.checkpoints import (

@@ -22,7 +22,7 @@ from zpala.gossip.messages import STEPS_MAX, EnvArgsUpdate
 from zpala.gossip.protocol_arguments import PriorTraining
 from zpala.node.callbacks import Callbacks
 from zpala.node.reporting.metrics import MetricsAggregator
-from zpala.node.state.environment_states import WRAPPERS, EnvironmentStates
+from zpala.node.state.env_wrapper_states import WRAPPERS, EnvironmentStates
 from zpala.node.state.training_state import LoadScope, TrainingState
 from zpala.rl.learning.algorithm import Algorithm
 

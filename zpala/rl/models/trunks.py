@@ -18,7 +18,7 @@ from torch.nn import functional
 
 from zpala.rl.models.activation_cache import CachedConv2d, CachedLinear, ImageScaling
 from zpala.rl.models.settings import NetworkConfig
-from zpala.rl.observations import ObservationPart, is_image
+from zpala.rl.observation_layout import ObservationPart, is_image
 
 ACTIVATIONS = {"tanh": torch.tanh_, "relu": torch.relu_}  # The in-place versions are faster.
 

@@ -21,8 +21,8 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
+from zpala.system.added_sys_paths import added_after_import
 from zpala.system.paths import user_path
-from zpala.system.search_path import added_after_import
 from zpala.system.user_code.file_importer import belongs_to_user, import_root, source_bytes
 from zpala.system.user_code.pickled_objects import header_of
 from zpala.system.user_code.references import CodeReference

@@ -6,10 +6,10 @@ import math
 from typing import NamedTuple
 
 from zpala.config.sections import Config
-from zpala.experience.steps import StepFormat
 from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
+from zpala.experience.transition_records import StepFormat
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.registry import find_algorithm

@@ -20,7 +20,7 @@ from zpala.environments.spaces.actions import CHOICES_MAX, action_space, for_sim
 from zpala.environments.spaces.observations import ONE_HOT_MAX, ObservationEncoder
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.action_spaces import Actions, Box
-from zpala.rl.observations import unpack
+from zpala.rl.observation_layout import unpack
 from zpala.rl.rollout import Rollout, StepOutputs
 from zpala.rl.spec import MASK, EnvironmentSpec
 

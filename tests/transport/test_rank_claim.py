@@ -15,8 +15,8 @@ from tests.waiting import LIMIT_S
 from zpala.errors import ConfigError, NetworkError, SecurityError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.transport import sockets
-from zpala.transport.binding import LocalMachine, RankClaim, claim_rank, is_own_address, reserved_ports
 from zpala.transport.keys import SecretKey, new_key
+from zpala.transport.rank_claim import LocalMachine, RankClaim, claim_rank, is_own_address, reserved_ports
 
 OTHER = "203.0.113.77"  # TEST-NET-3: nobody's address
 Claimer = Callable[..., RankClaim]
@@ -103,7 +103,7 @@ def test_processes_that_start_at_the_same_instant_take_different_lines(local: Ho
     program = (
         "import sys\n"
         "from zpala.gossip.hosts import parse_hosts\n"
-        "from zpala.transport.binding import claim_rank\n"
+        "from zpala.transport.rank_claim import claim_rank\n"
         "hosts = parse_hosts(sys.argv[1], 'hosts.txt')\n"
         "print('ready', flush=True)\n"
         "for _ in sys.stdin:\n"
@@ -334,7 +334,7 @@ def test_the_address_of_the_way_out_is_own() -> None:
 
 def test_a_reserved_port_is_not_chosen_again_although_nobody_listens_on_it(monkeypatch: pytest.MonkeyPatch) -> None:
     with reserved_ports(1) as (port,):
-        monkeypatch.setattr("zpala.transport.binding.PORTS", range(port, port + 1))
+        monkeypatch.setattr("zpala.transport.rank_claim.PORTS", range(port, port + 1))
         with pytest.raises(ConfigError, match="no 1 free ports"), reserved_ports(1):
             pass
         sockets.listening_socket("127.0.0.1", port).close()

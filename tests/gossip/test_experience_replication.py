@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator
 
 import pytest
 
-from zpala.gossip import codec, log_replication
+from zpala.gossip import codec, experience_replication
 from zpala.gossip.events import SendReply, SendRequest, ToLearner, TransitionChunk, TransitionsArrived
+from zpala.gossip.experience_replication import DIGEST_INTERVAL_S, LOGS_MAX, LogReplicator
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.log_replication import DIGEST_INTERVAL_S, LOGS_MAX, LogReplicator
 from zpala.gossip.membership import Liveness, Member, Membership, NodeState
 from zpala.gossip.messages import (
     COUNT_MAX,
@@ -146,7 +146,7 @@ def test_heartbeats_repeat_the_lengths_of_all_logs_in_turn() -> None:
 
 
 def test_steps_from_its_own_disk_dont_end_the_catching_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_replication, "PAYLOAD_BYTES", 4)
+    monkeypatch.setattr(experience_replication, "PAYLOAD_BYTES", 4)
     chunk = TransitionChunk(OLD, 0, b"aabbccddee")
     old, new = Node(0, [1], [chunk]), Node(1, [0], [TransitionChunk(LogId(1, 1), 0, bytes(100))])
     talk(old, new)
@@ -154,7 +154,7 @@ def test_steps_from_its_own_disk_dont_end_the_catching_up(monkeypatch: pytest.Mo
 
 
 def test_a_gap_does_not_end_the_catching_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_replication, "PAYLOAD_BYTES", 4)
+    monkeypatch.setattr(experience_replication, "PAYLOAD_BYTES", 4)
     chunks = [TransitionChunk(OLD, 0, b"aa"), TransitionChunk(OLD, 2, b"ccddeeff")]
     old, new = Node(0, [1], chunks), Node(1, [0], [TransitionChunk(LogId(1, 1), 0, bytes(100))])
     talk(old, new)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from zpala.config.score_metrics import ScoreMetric
-from zpala.runs.ranking import Outcome, best_of
+from zpala.runs.model_ranking import Outcome, best_of
 
 FIRST, SECOND = Path("first"), Path("second")
 

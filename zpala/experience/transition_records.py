@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from zpala.gossip.messages import LogId
 from zpala.rl.action_spaces import Box
-from zpala.rl.observations import unpack
+from zpala.rl.observation_layout import unpack
 from zpala.rl.rollout import NO_STEP, PerStep, Rollout
 from zpala.rl.spec import EnvironmentSpec
 

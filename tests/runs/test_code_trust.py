@@ -24,11 +24,11 @@ from zpala.node.setup.experience_log import open_log
 from zpala.node.state.init_from import weights
 from zpala.node.state.restore import restore
 from zpala.node.state.training_state import LoadScope
-from zpala.runs import trust
+from zpala.runs import code_trust
 from zpala.runs.checkpoints import Checkpoint
+from zpala.runs.code_trust import settings_for_resuming
 from zpala.runs.manifest import SourceFile, make_manifest
 from zpala.runs.trained_models import load_trained
-from zpala.runs.trust import settings_for_resuming
 from zpala.system.stdio import print_error
 from zpala.transport.topology_files import load_topology
 
@@ -56,14 +56,14 @@ TRAINING: list[tuple[str, object]] = [
 @pytest.fixture(autouse=True)
 def _another_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setattr(trust, "_noted", set())
+    monkeypatch.setattr(code_trust, "_noted", set())
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.chdir(tmp_path)
     Path("sent.py").write_text("open('marker', 'w').close()\n")
 
 
 def forget_extra_state() -> None:
-    trust._noted.clear()
+    code_trust._noted.clear()
     shutil.rmtree("state", ignore_errors=True)
 
 
@@ -115,7 +115,7 @@ def test_a_command_trusts_exactly_the_settings_that_it_gives() -> None:
 
 def test_an_own_run_needs_no_trust_in_a_later_process() -> None:
     run = untrained(Path("run"), environment__args={"sutton_barto_reward": True})
-    trust._noted.clear()
+    code_trust._noted.clear()
     zpala.load_policy(run)
     assert settings_for_resuming(run, {}, trust=False).environment.args == {"sutton_barto_reward": True}
     forget_extra_state()

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
-from zpala.runs.follower import NodeFollower
 from zpala.runs.log_file import LogFile, LogLine
+from zpala.runs.log_tailing import NodeFollower
 
 
 def append(path: Path, text: str) -> None:

@@ -17,20 +17,20 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.node.test_collectors import Idle
-from zpala.environments.spaces.formats import spec_of
+from zpala.environments.spaces.storage_format import spec_of
 from zpala.experience.log import ExperienceLog
 from zpala.experience.progress import ProgressCounters
 from zpala.experience.replay import LogReplayBuffer
-from zpala.experience.steps import EPISODE, NEXT, SLOT, STEP, VERSION, RolloutPacker, StepFormat, Steps
 from zpala.experience.strategies.pending_steps import ALL_SLOTS
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.strategies.strategy import RoundSettings
+from zpala.experience.transition_records import EPISODE, NEXT, SLOT, STEP, VERSION, RolloutPacker, StepFormat, Steps
 from zpala.gossip.events import TransitionChunk
 from zpala.gossip.messages import LogId
 from zpala.gossip.transition_store import TransitionStore
 from zpala.rl.learning.replay_buffer import EmptyReplayError, FrameReplayBuffer, ReplayBuffer
-from zpala.rl.observations import unpack
+from zpala.rl.observation_layout import unpack
 from zpala.rl.rollout import PerStep, Rollout
 
 OBSERVATIONS = spaces.Dict({"count": spaces.Discrete(3), "position": spaces.Box(-1.0, 1.0, (2,))})
