@@ -21,7 +21,7 @@ from zpala.config.validation import hint_for_option
 from zpala.errors import ConfigError, Error, ExitCode, describe_status
 from zpala.node.setup.resume import resumed_launch
 from zpala.results.episode_plot import draw_episode
-from zpala.results.evaluate import Evaluation, PlayOptions, evaluate_runs
+from zpala.results.evaluate import Evaluation, EvaluationOptions, evaluate_runs
 from zpala.results.plot import plot_runs
 from zpala.results.policy import Policy
 from zpala.results.transition_table import read_steps
@@ -146,7 +146,7 @@ def evaluate(
     overrides = _overrides(env, algorithm, network, env_args, controller)
     return evaluate_runs(
         [Path(run)],
-        PlayOptions(index(episodes), stochastic=stochastic, seed=index(seed)),
+        EvaluationOptions(index(episodes), stochastic=stochastic, seed=index(seed)),
         checkpoint=checkpoint,
         overrides=overrides,
         trust=trust,

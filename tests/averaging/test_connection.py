@@ -19,7 +19,7 @@ from zpala.averaging.connection import GossipConnection
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.errors import Interrupted
 from zpala.gossip.hosts import HostList, parse_hosts
-from zpala.gossip.messages import ProcessProgress, RoundStatus
+from zpala.gossip.messages import BatchRoundStatus, ProcessProgress
 from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
 from zpala.gossip.transition_store import TransitionStore
@@ -174,7 +174,7 @@ def test_a_long_update_averages_within(pool: ThreadPoolExecutor) -> None:
 
 def test_the_final_average_includes_what_was_learned_in_an_unfinished_round(pool: ThreadPoolExecutor) -> None:
     def learn(node: Node, port: GossipConnection) -> None:
-        port.report_round(RoundStatus())
+        port.report_round(BatchRoundStatus())
         deadline = time.monotonic() + LIMIT_S
         while not port.deltas_applied:
             assert time.monotonic() < deadline, "the round has not begun with an exchange"

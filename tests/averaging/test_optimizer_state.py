@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn, optim
 
 from zpala.averaging.flat_model import FlatModel
-from zpala.averaging.optimizer_state import OptimizerStates
+from zpala.averaging.optimizer_state import OptimizerStateCopier
 
 
 class Lion(optim.Optimizer):
@@ -75,7 +75,7 @@ def train(model: nn.Module, optimizer: optim.Optimizer, steps: int) -> None:
         optimizer.step()
 
 
-def copy_state(donor: OptimizerStates, joiner: OptimizerStates) -> None:
+def copy_state(donor: OptimizerStateCopier, joiner: OptimizerStateCopier) -> None:
     assert (donor.names, donor.sizes) == (joiner.names, joiner.sizes)
     vectors = {name: torch.full((size,), 7.0) for name, size in donor.sizes.items()}
     donor.capture(vectors)
@@ -90,7 +90,7 @@ def test_a_new_process_continues_with_the_state_of_the_other(name: str) -> None:
     for optimizer in (old_optimizer, new_optimizer):
         optim.lr_scheduler.ConstantLR(getattr(optimizer, "optimizer", optimizer), factor=1.0)
     states = [
-        OptimizerStates([optimizer], FlatModel(model))
+        OptimizerStateCopier([optimizer], FlatModel(model))
         for model, optimizer in ((old, old_optimizer), (new, new_optimizer))
     ]
     assert states[1].steps == 0
@@ -100,7 +100,7 @@ def test_a_new_process_continues_with_the_state_of_the_other(name: str) -> None:
     for model, optimizer in ((old, old_optimizer), (new, new_optimizer)):
         train(model, optimizer, 3)
     torch.testing.assert_close(new.state_dict(), old.state_dict(), rtol=0, atol=0)
-    assert OptimizerStates([old_optimizer], FlatModel(old)).steps == (1 if name in ("SGD", "own") else 7)
+    assert OptimizerStateCopier([old_optimizer], FlatModel(old)).steps == (1 if name in ("SGD", "own") else 7)
 
 
 def test_finding_the_state_of_an_optimizer_calls_none_of_its_hooks() -> None:
@@ -108,21 +108,21 @@ def test_finding_the_state_of_an_optimizer_calls_none_of_its_hooks() -> None:
     optimizer = optim.Adam(model.parameters())
     optimizer.register_step_pre_hook(lambda *_: calls.append("before"))
     optimizer.register_step_post_hook(lambda *_: calls.append("after"))
-    assert OptimizerStates([optimizer], FlatModel(model)).names == "exp_avg exp_avg_sq step"
+    assert OptimizerStateCopier([optimizer], FlatModel(model)).names == "exp_avg exp_avg_sq step"
     assert not calls
 
 
 def test_several_optimizers_have_a_part_of_the_model_each() -> None:
     """What has no state in the old process has none in the new one."""
 
-    def build() -> tuple[nn.Sequential, list[optim.Optimizer], OptimizerStates]:
+    def build() -> tuple[nn.Sequential, list[optim.Optimizer], OptimizerStateCopier]:
         model = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 3), nn.Linear(3, 1))
         optimizers = [
             optim.Adam(model[0].parameters()),
             optim.SGD(model[1].parameters(), momentum=0.9),
             optim.Adam(model[2].parameters()),
         ]
-        return model, optimizers, OptimizerStates(optimizers, FlatModel(model))
+        return model, optimizers, OptimizerStateCopier(optimizers, FlatModel(model))
 
     (old, old_optimizers, donor), (new, new_optimizers, joiner) = build(), build()
     train(old, old_optimizers[0], 2)
@@ -139,6 +139,6 @@ def test_a_state_that_cannot_be_copied_is_a_warning(
     optimizer: type[optim.Optimizer], caplog: pytest.LogCaptureFixture
 ) -> None:
     model = nn.Linear(3, 2)
-    states = OptimizerStates([optimizer(model.parameters())], FlatModel(model))  # type: ignore[call-arg]
+    states = OptimizerStateCopier([optimizer(model.parameters())], FlatModel(model))  # type: ignore[call-arg]
     assert f"the state of the optimizer {optimizer.__name__} can't be copied" in caplog.text
     copy_state(states, states)

@@ -23,7 +23,7 @@ from tests.end_to_end.processes import ZPALA, Processes
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.averaging.flat_model import FlatModel
-from zpala.averaging.optimizer_state import OptimizerStates
+from zpala.averaging.optimizer_state import OptimizerStateCopier
 from zpala.averaging.training_loop import TrainingLoopModel
 from zpala.errors import NetworkError
 
@@ -208,7 +208,7 @@ def test_variances_stay_positive() -> None:
     """The variance of a rare feature is large for a few steps, and falls before the delta arrives."""
     norm = nn.BatchNorm1d(2)
     flat = FlatModel(norm)
-    TrainingLoopModel(flat, OptimizerStates([], flat)).add(torch.full_like(flat.parameters, -3.0))
+    TrainingLoopModel(flat, OptimizerStateCopier([], flat)).add(torch.full_like(flat.parameters, -3.0))
     assert norm.get_buffer("running_mean").tolist() == [-3.0, -3.0]
     assert norm.get_buffer("running_var").tolist() == [0.5, 0.5]
 

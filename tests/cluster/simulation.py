@@ -25,7 +25,7 @@ from typing import Any
 import xxhash
 
 from zpala.cluster import reconciler
-from zpala.cluster.remote.file_sync import CHUNK_BYTES, DirectoryStore, FileChanged, FileInfo, Range, copy
+from zpala.cluster.remote.file_sync import CHUNK_BYTES, FileChanged, FileInfo, LocalFolder, Range, copy
 from zpala.errors import ConfigError, Error, NetworkError
 
 FAULTS_UNTIL_S = 240.0
@@ -88,7 +88,7 @@ def model(version: int) -> bytes:
     return f"{version:08d}".encode() * (CHUNK_BYTES // 8 + 1 if version % 16 == 15 else 1)
 
 
-class Source(DirectoryStore):
+class Source(LocalFolder):
     """The files of ``machine``. The connection may end before any message, and the node may replace its model."""
 
     def __init__(self, world: World, machine: Machine) -> None:
@@ -148,7 +148,7 @@ class Launcher:
         machine, worker = world.machines[rank], self.workers[rank]
         if world.now < machine.down_until:
             worker.listens = False
-            return rules.ObservedStatus(problem=NetworkError("lost"))
+            return rules.ObservedNodeStatus(problem=NetworkError("lost"))
         process = machine.process
         if process and not process.held:
             stage = rules.ProcessStage.TRAINING
@@ -162,7 +162,7 @@ class Launcher:
             )
         exit_code = machine.exit_code if stage is rules.ProcessStage.ENDED else None
         fetched = world.copies[rank] == machine.version
-        return rules.ObservedStatus(stage, exit_code, worker.failure, fetched=fetched, listens=worker.listens)
+        return rules.ObservedNodeStatus(stage, exit_code, worker.failure, fetched=fetched, listens=worker.listens)
 
     def perform(self, action: Any) -> None:
         rules, world = self.rules, self.world
@@ -378,7 +378,7 @@ class World:
             with suppress(FileChanged):
                 copy(
                     Source(self, machine),
-                    DirectoryStore(self.folder),
+                    LocalFolder(self.folder),
                     {file.name: FileInfo(len(content), xxhash.xxh3_128_hexdigest(content))},
                 )
         finally:

@@ -20,7 +20,7 @@ from tests.ports import free_ports
 from tests.waiting import LIMIT_S, wait_until
 from zpala.cluster import dashboard
 from zpala.cluster.dashboard import WatchedRun
-from zpala.cluster.reconciler import ObservedStatus, ProcessStage
+from zpala.cluster.reconciler import ObservedNodeStatus, ProcessStage
 from zpala.cluster.status import NodeReport, StatusPoller
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import EpisodeMeans, ProcessProgress, ReportedState, Status
@@ -103,7 +103,7 @@ def test_the_table_has_the_return_of_the_curves(tmp_path: Path, monkeypatch: pyt
         monkeypatch.setattr(
             run._nodes,
             "reports",
-            lambda status=status: [NodeReport(HOST, ObservedStatus(ProcessStage.TRAINING, status=status))],
+            lambda status=status: [NodeReport(HOST, ObservedNodeStatus(ProcessStage.TRAINING, status=status))],
         )
         run._ask()
         returns += [node["return"] for node in cast(Any, run.state["nodes"])]
@@ -126,7 +126,7 @@ def test_without_a_run_directory_the_curves_come_from_the_replies(tmp_path: Path
             peers=(),
             returns=returns,
         )
-        run._extend_curves([NodeReport(HOST, ObservedStatus(ProcessStage.TRAINING, status=status))])
+        run._extend_curves([NodeReport(HOST, ObservedNodeStatus(ProcessStage.TRAINING, status=status))])
     chart = cast(Any, dashboard.chart_lines([run.curves], over_time=False))
     assert (chart["x"][0], chart["x"][-1]) == (10, 30)
     assert [(line["return"][0], line["return"][-1]) for line in chart["lines"]] == [(1.0, 3.0), (2.0, 6.0)]

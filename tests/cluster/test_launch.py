@@ -100,7 +100,7 @@ def test_the_status_is_that_of_the_child_that_failed(tmp_path: Path) -> None:
 
 def test_nodes_that_never_met_do_not_report_success(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def tell_the_node(
-        node: reconciler.TrackedNode, observed_status: reconciler.ObservedStatus, now: float
+        node: reconciler.TrackedNode, observed_status: reconciler.ObservedNodeStatus, now: float
     ) -> reconciler.TrackedNode:
         if observed_status.is_alive:
             (tmp_path / f"n{node.rank}.seen").touch()

@@ -21,8 +21,8 @@ from zpala.cluster.reconciler import (
     FetchFiles,
     Goal,
     LauncherAction,
+    ObservedNodeStatus,
     ObservedState,
-    ObservedStatus,
     ProcessStage,
     SignalNode,
     StartNode,
@@ -107,7 +107,7 @@ def test_the_simulator_catches_a_mutant(name: str, monkeypatch: pytest.MonkeyPat
 
 
 def training(rank: int, unmet: set[int], until: float) -> TrackedNode:
-    node = track_node(rank, ObservedStatus(ProcessStage.TRAINING), 0.0)
+    node = track_node(rank, ObservedNodeStatus(ProcessStage.TRAINING), 0.0)
     return after_row(after_row(node, frozenset(unmet), 0.0), frozenset(unmet), until)
 
 
@@ -124,7 +124,7 @@ def training(rank: int, unmet: set[int], until: float) -> TrackedNode:
 def test_a_killed_node_is_restarted_by_the_restart_policy(
     env_steps: Sequence[int], lifetime_s: int, pauses_s: list[int]
 ) -> None:
-    node = track_node(0, ObservedStatus(), 0.0)
+    node = track_node(0, ObservedNodeStatus(), 0.0)
     now = 0
     pauses = []
     while len(node.starts) <= 10 and (actions := reconcile(RUN, ObservedState(now, [node], True))) != [
@@ -135,10 +135,10 @@ def test_a_killed_node_is_restarted_by_the_restart_policy(
             continue
         assert isinstance(actions[0], StartNode)
         pauses.append(now - node.since)
-        node = after_status(after_action(node, actions[0], None, now), ObservedStatus(ProcessStage.TRAINING), now)
+        node = after_status(after_action(node, actions[0], None, now), ObservedNodeStatus(ProcessStage.TRAINING), now)
         node = after_row(node, frozenset(), now, env_steps[len(node.starts) - 1])
         now += lifetime_s
-        node = after_status(node, ObservedStatus(ProcessStage.ENDED), now)
+        node = after_status(node, ObservedNodeStatus(ProcessStage.ENDED), now)
     assert pauses[1:] == pauses_s
 
 
@@ -162,7 +162,7 @@ def test_the_smaller_of_two_groups_that_never_met_is_stopped() -> None:
 def test_nodes_that_finish_without_having_met_are_no_success() -> None:
     def status(*unmet: set[int]) -> int:
         nodes = [
-            replace(training(rank, ranks, 1.0), last=ObservedStatus(ProcessStage.ENDED, 0))
+            replace(training(rank, ranks, 1.0), last=ObservedNodeStatus(ProcessStage.ENDED, 0))
             for rank, ranks in enumerate(unmet)
         ]
         return exit_status(ObservedState(2.0, nodes, True))
@@ -171,13 +171,13 @@ def test_nodes_that_finish_without_having_met_are_no_success() -> None:
 
 
 def test_a_node_that_started_too_late_for_the_run_was_never_reached() -> None:
-    late = track_node(1, ObservedStatus(ProcessStage.TRAINING), 0.0)
+    late = track_node(1, ObservedNodeStatus(ProcessStage.TRAINING), 0.0)
     assert never_reached(ObservedState(2.0, [training(0, {1}, 1.0), late], True)) == [1]
     assert never_reached(ObservedState(2.0, [training(0, set(), 1.0), late], True)) == []
 
 
 def test_a_machine_that_always_has_new_files_is_given_up() -> None:
-    node = track_node(0, ObservedStatus(ProcessStage.ENDED, 0, fetched=False), 0.0, used=True)
+    node = track_node(0, ObservedNodeStatus(ProcessStage.ENDED, 0, fetched=False), 0.0, used=True)
     for _ in range(TRIES_MAX):
         assert reconcile(RUN, ObservedState(1.0, [node], True)) == [FetchFiles(0)]
         node = after_action(node, FetchFiles(0), None, 1.0)
@@ -186,14 +186,14 @@ def test_a_machine_that_always_has_new_files_is_given_up() -> None:
 
 
 def test_a_queued_job_is_awaited_while_slurm_is_silent() -> None:
-    queued = track_node(0, ObservedStatus(ProcessStage.QUEUED), 0.0)
-    silent = after_status(queued, ObservedStatus(problem=SlurmUnanswered("timed out")), 1.0)
+    queued = track_node(0, ObservedNodeStatus(ProcessStage.QUEUED), 0.0)
+    silent = after_status(queued, ObservedNodeStatus(problem=SlurmUnanswered("timed out")), 1.0)
     assert reconcile(replace(RUN, starts=False), ObservedState(60.0, [silent], True)) == []
 
 
 def test_zpala_stop_reports_a_node_that_the_launcher_would_kill() -> None:
     node = after_action(
-        track_node(0, ObservedStatus(ProcessStage.TRAINING), 0.0), SignalNode(0, signal.SIGTERM), None, 0.0
+        track_node(0, ObservedNodeStatus(ProcessStage.TRAINING), 0.0), SignalNode(0, signal.SIGTERM), None, 0.0
     )
     late = ObservedState(26.0, [node], True)
     (action,) = reconcile(replace(RUN, goal=Goal.STOP), late)

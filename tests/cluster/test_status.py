@@ -22,7 +22,7 @@ import zpala
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.cluster import status as tool
-from zpala.cluster.reconciler import DisplayState, ObservedStatus, ProcessStage
+from zpala.cluster.reconciler import DisplayState, ObservedNodeStatus, ProcessStage
 from zpala.cluster.status import NodeReport, StatusPoller, as_text, compared
 from zpala.errors import RunDirectoryError
 from zpala.gossip import codec
@@ -117,7 +117,7 @@ def test_nodes_that_differ_from_most_others() -> None:
     """Nodes with other settings reject each other and stop, so this can be seen only for a moment."""
     hosts = parse_hosts("".join(f"n{i} 127.0.0.1:{5670 + i}\n" for i in range(5)), "hosts.txt")
 
-    def status(rank: int, network: str = "mlp", run: int = 1) -> ObservedStatus:
+    def status(rank: int, network: str = "mlp", run: int = 1) -> ObservedNodeStatus:
         peers = (PeerStatus(rank=0, liveness="alive", averaged=rank != 4),)
         config_fingerprint = {"network": network}
         reported_state = ReportedState(phase="running", progress=ProcessProgress(updates=10))
@@ -129,7 +129,7 @@ def test_nodes_that_differ_from_most_others() -> None:
             reported_state=reported_state,
             peers=peers,
         )
-        return ObservedStatus(ProcessStage.TRAINING, phase="running", status=sent)
+        return ObservedNodeStatus(ProcessStage.TRAINING, phase="running", status=sent)
 
     reports = compared(
         hosts.hosts, [status(0), status(1), status(2, network="nature_cnn"), status(3, run=2), status(4)]
@@ -145,7 +145,7 @@ def test_nodes_that_differ_from_most_others() -> None:
     assert last is not None
     isolated = replace(last, isolation="has not averaged")
     assert (
-        compared([hosts[4]], [ObservedStatus(ProcessStage.TRAINING, status=isolated)])[0].advice
+        compared([hosts[4]], [ObservedNodeStatus(ProcessStage.TRAINING, status=isolated)])[0].advice
         == "it has not averaged"
     )
     starting = Status(
@@ -156,7 +156,7 @@ def test_nodes_that_differ_from_most_others() -> None:
         reported_state=ReportedState(phase="joining"),
         peers=(),
     )
-    late_peer = compared([hosts[0], hosts[4]], [ObservedStatus(ProcessStage.TRAINING, status=starting), status(4)])
+    late_peer = compared([hosts[0], hosts[4]], [ObservedNodeStatus(ProcessStage.TRAINING, status=starting), status(4)])
     assert [report.advice for report in late_peer] == ["", ""]
     header, row = (" ".join(line.split()) for line in as_text(reports).splitlines()[:2])
     assert header == "node state env_steps since start averaged with", "empty columns are left out"
@@ -170,8 +170,8 @@ def test_a_running_and_an_ended_node_show_the_training_return_of_the_log() -> No
         node="n0", rank=0, run_id=b"", config_fingerprint={}, reported_state=reported_state, peers=(), returns=row
     )
     reports = [
-        NodeReport(HOST, ObservedStatus(ProcessStage.TRAINING, status=status)),
-        NodeReport(HOST, ObservedStatus(ProcessStage.ENDED, 0), last_row=row),
+        NodeReport(HOST, ObservedNodeStatus(ProcessStage.TRAINING, status=status)),
+        NodeReport(HOST, ObservedNodeStatus(ProcessStage.ENDED, 0), last_row=row),
     ]
     assert "training return 30.0" in format_line(row)
     assert as_text(reports).count("30.0") == 2
@@ -233,7 +233,9 @@ def test_without_a_terminal_every_state_is_printed_until_the_reader_ends(monkeyp
 
     reader = Reader()
     monkeypatch.setattr(sys, "stdout", reader)
-    monkeypatch.setattr(StatusPoller, "reports", lambda self: [NodeReport(HOST, ObservedStatus(ProcessStage.ENDED, 0))])
+    monkeypatch.setattr(
+        StatusPoller, "reports", lambda self: [NodeReport(HOST, ObservedNodeStatus(ProcessStage.ENDED, 0))]
+    )
     monkeypatch.setattr(tool, "WATCH_S", 0.0)
     tool.watch(Path("hosts.txt"), None, as_text)
     assert reader.getvalue().count("n0") == 2

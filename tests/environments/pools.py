@@ -9,11 +9,11 @@ from gymnasium.vector import VectorEnv
 
 from zpala.environments.adapters.instance_identity import Instance, numbered_instances, temporary_folder
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.stepping.pool import Pool, PoolOptions
+from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.environments.stepping.preflight import find_format
 from zpala.rl.spec import EnvironmentSpec
 
-OPEN_POOLS: list[Pool] = []
+OPEN_POOLS: list[EnvironmentPool] = []
 _VECTORS: list[VectorEnv[Any, Any, Any]] = []
 
 
@@ -24,10 +24,10 @@ def started(
     instances: Sequence[Instance] | None = None,
     options: PoolOptions = PoolOptions(),  # noqa: B008 - it is frozen
     **settings: Any,
-) -> Pool:
+) -> EnvironmentPool:
     """Returns a started pool. ``settings`` are those of [environment]."""
     config = EnvironmentConfig(**{"id": env_id, "num_envs": num_envs, "workers": 0, **settings})
-    pool = Pool(
+    pool = EnvironmentPool(
         config, instances or numbered_instances(0, num_envs, temporary_folder()), seeds or range(num_envs), options
     )
     OPEN_POOLS.append(pool)
@@ -35,7 +35,7 @@ def started(
     return pool
 
 
-def started_vector(env: VectorEnv[Any, Any, Any], seed: int = 0) -> Pool:
+def started_vector(env: VectorEnv[Any, Any, Any], seed: int = 0) -> EnvironmentPool:
     """Returns a pool that steps ``env``, and raises its crashes."""
     _VECTORS.append(env)
     return started(f"{__name__}:given_vector", env.num_envs, [seed] * env.num_envs, options=PoolOptions(strict=True))

@@ -1,4 +1,4 @@
-"""Runs the real ``Pool`` and ``EnvRunner`` on a simulated clock, with simulators that keep a ledger.
+"""Runs the real ``EnvironmentPool`` and ``EnvRunner`` on a simulated clock, with simulators that keep a ledger.
 
 An actor carries out a whole request at once, and records how long each call would have taken. The
 pool then sees these calls pass as the clock advances, and gets the reply after the last one.
@@ -22,10 +22,10 @@ from numpy.typing import NDArray
 from pettingzoo import ParallelEnv
 
 from zpala.environments.adapters.instance_identity import Instance
-from zpala.environments.stepping.actor import ActiveCall, Actor, ActorRuntime
+from zpala.environments.stepping.actor import ActiveEnvCall, ActorRuntime, ActorThread
 from zpala.environments.stepping.crashes import Crash
 from zpala.environments.stepping.runner import EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
-from zpala.environments.stepping.timeouts import CallKind, CallTimeouts
+from zpala.environments.stepping.timeouts import EnvCallKind, EnvCallTimeouts
 from zpala.rl.rollout import StepOutputs
 
 ACTIONS = 7  # The right action is the observation modulo this number.
@@ -46,7 +46,7 @@ class Point(NamedTuple):
     """A call of an environment. ``number`` counts its earlier calls of this kind, in all instances."""
 
     environment: int
-    call: CallKind
+    call: EnvCallKind
     number: int
 
 
@@ -79,8 +79,8 @@ def no_fault(point: Point, now: float) -> Fault | None:
     return None
 
 
-def quick(call: CallKind, environment: int) -> float:
-    return 0.1 + 0.02 * environment if call is CallKind.STEP else 0.06
+def quick(call: EnvCallKind, environment: int) -> float:
+    return 0.1 + 0.02 * environment if call is EnvCallKind.STEP else 0.06
 
 
 @dataclass
@@ -100,7 +100,7 @@ class World(ActorRuntime):
     """
 
     fault_at: Callable[[Point, float], Fault | None] = no_fault
-    duration_s: Callable[[CallKind, int], float] = quick
+    duration_s: Callable[[EnvCallKind, int], float] = quick
     penalty: float | None = None
     time: float = 0.0
     calls: dict[Point, float] = field(default_factory=dict)
@@ -109,23 +109,23 @@ class World(ActorRuntime):
     results: dict[int, list[Result]] = field(default_factory=lambda: defaultdict(list))
     games: dict[int, Game] = field(default_factory=dict)
     violations: list[str] = field(default_factory=list)
-    abandoned: list[tuple[CallKind, float]] = field(default_factory=list)
-    counts: Counter[tuple[int, CallKind]] = field(default_factory=Counter)
+    abandoned: list[tuple[EnvCallKind, float]] = field(default_factory=list)
+    counts: Counter[tuple[int, EnvCallKind]] = field(default_factory=Counter)
     observations: Iterator[int] = field(default_factory=lambda: itertools.count(1))
     actors: list[SimulatedActor] = field(default_factory=list)
 
     def now(self) -> float:
         return self.time
 
-    def actor(self, job: RunnerSpec, in_worker: bool, limits: CallTimeouts) -> Actor:
+    def actor(self, job: RunnerSpec, in_worker: bool, limits: EnvCallTimeouts) -> ActorThread:
         first = sum(actor.job.simulators * actor.job.size for actor in self.actors)
         self.actors.append(SimulatedActor(self, job, in_worker, limits, first))
-        return cast(Actor, self.actors[-1])
+        return cast(ActorThread, self.actors[-1])
 
-    def answered(self, actors: Sequence[Actor], wait_s: float) -> list[Actor]:
+    def answered(self, actors: Sequence[ActorThread], wait_s: float) -> list[ActorThread]:
         busy = cast(Sequence[SimulatedActor], actors)
         self.advance(min([self.time + wait_s, *(actor.done_at for actor in busy)]))
-        return [cast(Actor, actor) for actor in busy if actor.done_at <= self.time]
+        return [cast(ActorThread, actor) for actor in busy if actor.done_at <= self.time]
 
     def advance(self, until: float) -> None:
         self.time = max(self.time, until)
@@ -134,7 +134,7 @@ class World(ActorRuntime):
 
 
 class SimulatedActor:
-    """Has the interface of ``Actor``, and treats a worker process as ``Actor`` and ``WorkerProcess`` do.
+    """Has the interface of ``ActorThread``, and treats a worker process as ``ActorThread`` and ``WorkerProcess`` do.
 
     Attributes:
         done_at: The time at which the last call of the current work returns.
@@ -144,21 +144,21 @@ class SimulatedActor:
     working: SimulatedActor  # The actor whose runner is active. A new game finds its world here.
 
     def __init__(
-        self, world: World, job: RunnerSpec, in_worker: bool, limits: CallTimeouts, first_environment: int
+        self, world: World, job: RunnerSpec, in_worker: bool, limits: EnvCallTimeouts, first_environment: int
     ) -> None:
         self.world = world
         self.job = job
         self.limits = limits
-        self.active_call: ActiveCall | None = None
+        self.active_call: ActiveEnvCall | None = None
         self.done_at = 0.0
         self.is_stopping = False
         self.games: list[Game] = []
-        self.latest: ActiveCall  # the call that the runner is making
+        self.latest: ActiveEnvCall  # the call that the runner is making
         self._in_worker = in_worker
         self._first_environment = first_environment
         self._runner: EnvRunner | None = None
         self._is_spoilt = False
-        self._timeline: deque[tuple[ActiveCall, float, bool]] = deque()  # a call, its end, and whether it returns
+        self._timeline: deque[tuple[ActiveEnvCall, float, bool]] = deque()  # a call, its end, and whether it returns
         self._work: Iterator[None] = iter(())  # It pauses in a call that hangs.
         self._problem = ""
         self._reply = RunnerReply.empty(job)
@@ -175,7 +175,7 @@ class SimulatedActor:
         assert not self._timeline, "the actor is busy"
         return self._reply
 
-    def abandon(self, active_call: ActiveCall, problem: str) -> None:
+    def abandon(self, active_call: ActiveEnvCall, problem: str) -> None:
         assert self._in_worker
         assert self._timeline.popleft() == (active_call, math.inf, False), f"{active_call} would have returned"
         self.world.abandoned.append((active_call.call, self.world.time - active_call.since))
@@ -242,11 +242,11 @@ class SimulatedActor:
                 destination[columns] = values[columns]
         self._stepping = None
 
-    def _announce(self, simulator: int, call: CallKind) -> None:
+    def _announce(self, simulator: int, call: EnvCallKind) -> None:
         self._send_progress()
-        if call in (CallKind.STEP, CallKind.RESET):
+        if call in (EnvCallKind.STEP, EnvCallKind.RESET):
             self._stepping = simulator
-        self.latest = ActiveCall(simulator, call, self.done_at)
+        self.latest = ActiveEnvCall(simulator, call, self.done_at)
         self.done_at += self.world.duration_s(call, self._first_environment + simulator * self.job.size)
         self._timeline.append((self.latest, self.done_at, True))
 
@@ -304,7 +304,7 @@ class Game:
         predecessor = self.world.games.get(environment)
         if predecessor is not None and predecessor.is_open:
             self.world.violations.append(f"environment {environment} was created while its predecessor was open")
-        self.enter(CallKind.CREATE)
+        self.enter(EnvCallKind.CREATE)
         self.siblings.append(self)
 
     def open(self) -> None:
@@ -320,13 +320,13 @@ class Game:
     def is_last_step(self) -> bool:
         return self.length + 1 == len(self.agents) + 1 + (self.environment + self._episodes) % 2
 
-    def enter(self, call: CallKind) -> Fault | None:
+    def enter(self, call: EnvCallKind) -> Fault | None:
         """Begins a call. It returns a NaN that the caller must produce, and raises any other fault."""
         world = self.world
         point = Point(self.environment, call, world.counts[self.environment, call])
         world.counts[self.environment, call] += 1
         world.calls[point] = self.actor.latest.since
-        if call is not CallKind.CLOSE and self.is_lost:
+        if call is not EnvCallKind.CLOSE and self.is_lost:
             world.violations.append(f"{point} was made after a crash")
         fault = world.fault_at(point, self.actor.latest.since)
         if fault is None:
@@ -334,7 +334,7 @@ class Game:
         world.faults[point] = fault
         if fault in (Fault.NAN_OBSERVATION, Fault.NAN_REWARD):
             return fault
-        if call is CallKind.STEP and len(self.siblings) == 1:  # A vector environment's error has no culprit.
+        if call is EnvCallKind.STEP and len(self.siblings) == 1:  # A vector environment's error has no culprit.
             self._penalise()
         for game in self.siblings if fault is Fault.EXCEPTION else self.actor.games:
             game.cut_off()
@@ -343,7 +343,7 @@ class Game:
         raise Stopped(fault)
 
     def enter_reset(self, seed: int | None) -> Fault | None:
-        return self.enter(CallKind.RESET if seed is None else CallKind.FIRST_RESET)
+        return self.enter(EnvCallKind.RESET if seed is None else EnvCallKind.FIRST_RESET)
 
     def reset(self, fault: Fault | None) -> dict[str, NDArray[np.float32]]:
         if self.length:
@@ -450,12 +450,12 @@ class Single(gymnasium.Env[Any, Any]):
         return self._game.reset(self._game.enter_reset(seed))[AGENTS[0]], {}
 
     def step(self, action: Any) -> Any:
-        returned = self._game.step({AGENTS[0]: action}, self._game.enter(CallKind.STEP))
+        returned = self._game.step({AGENTS[0]: action}, self._game.enter(EnvCallKind.STEP))
         return *(values[AGENTS[0]] for values in returned), {}
 
     def close(self) -> None:
         self._game.close()
-        self._game.enter(CallKind.CLOSE)
+        self._game.enter(EnvCallKind.CLOSE)
 
 
 class Team(ParallelEnv):  # type: ignore[misc]
@@ -476,14 +476,14 @@ class Team(ParallelEnv):  # type: ignore[misc]
         return observations, {}
 
     def step(self, actions: dict[str, Any]) -> Any:
-        returned = self._game.step(actions, self._game.enter(CallKind.STEP))
+        returned = self._game.step(actions, self._game.enter(EnvCallKind.STEP))
         if not self._game.is_lost:
             self.agents = list(self._game.observations)
         return *returned, {}
 
     def close(self) -> None:
         self._game.close()
-        self._game.enter(CallKind.CLOSE)
+        self._game.enter(EnvCallKind.CLOSE)
 
 
 class Vector(VectorEnv[Any, Any, Any]):
@@ -510,9 +510,9 @@ class Vector(VectorEnv[Any, Any, Any]):
 
     def step(self, actions: Any) -> Any:
         games = self._games
-        stepping = {game: game.enter(CallKind.STEP) for game in games if game.observations}
+        stepping = {game: game.enter(EnvCallKind.STEP) for game in games if game.observations}
         resetting = {
-            game: game.enter(CallKind.RESET)
+            game: game.enter(EnvCallKind.RESET)
             for game in games
             if game not in stepping or (self._is_same_step and game.is_last_step)
         }
@@ -532,7 +532,7 @@ class Vector(VectorEnv[Any, Any, Any]):
     def close(self, **kwargs: Any) -> None:
         for game in self._games:
             game.close()
-        self._games[0].enter(CallKind.CLOSE)
+        self._games[0].enter(EnvCallKind.CLOSE)
 
     def _share_loss(self) -> None:
         if any(game.is_lost for game in self._games):

@@ -1,4 +1,4 @@
-"""``Pool.set_args`` changes attributes of environments and wrappers at the next reset of each."""
+"""``EnvironmentPool.set_args`` changes attributes of environments and wrappers at the next reset of each."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from gymnasium.vector import AutoresetMode, SyncVectorEnv
 from tests.environments.pools import environment_spec, started
 from tests.environments.test_make import play
 from tests.rl.scripted import Game, ScriptedEnv
-from zpala.environments.stepping.pool import Pool
+from zpala.environments.stepping.pool import EnvironmentPool
 from zpala.errors import UnsupportedEnvironment
 
 LIMITED = "tests.environments.test_episode_ends:make_limited"
@@ -37,7 +37,7 @@ def make_limited(num_envs: int, max_episode_steps: int = 9) -> SyncVectorEnv:
     return SyncVectorEnv([make for _ in range(num_envs)], autoreset_mode=AutoresetMode.NEXT_STEP)
 
 
-def lengths(pool: Pool, steps: int) -> list[int]:
+def lengths(pool: EnvironmentPool, steps: int) -> list[int]:
     _, ended = play(pool, steps)
     return [episode.length for games in ended for episode in games]
 

@@ -16,7 +16,7 @@ from tests.environments.pools import started
 from tests.rl.scripted import Game, ScriptedEnv
 from zpala.environments.adapters.episode_metrics import NAMES_MAX, MetricFilter, metric_means, metrics_of
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import Pool
+from zpala.environments.stepping.pool import EnvironmentPool
 
 HERE = "tests.environments.test_episode_metrics"
 
@@ -46,7 +46,7 @@ def make_vector(num_envs: int, mode: str, wrapped: bool = False) -> VectorEnv[An
     return RecordEpisodeStatistics(env) if wrapped else env
 
 
-def episodes(pool: Pool) -> list[Episode]:
+def episodes(pool: EnvironmentPool) -> list[Episode]:
     return [episode for _ in range(8) for episode in pool.step(np.zeros(2, np.int64))]
 
 

@@ -19,8 +19,8 @@ from zpala.environments.adapters.instance_identity import numbered_instances
 from zpala.environments.registry import resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import Pool, PoolOptions
-from zpala.environments.stepping.timeouts import FIRST_PAUSE_S, LONGEST_PAUSE_S, CallKind
+from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
+from zpala.environments.stepping.timeouts import FIRST_PAUSE_S, LONGEST_PAUSE_S, EnvCallKind
 from zpala.environments.wrapping.attribute_overrides import AttributeUpdater
 from zpala.errors import ConfigError, EnvironmentFailed
 from zpala.rl.rollout import Rollout
@@ -50,8 +50,8 @@ LAYOUTS = {
 }
 ALONE = Layout("Single", 1, 1)
 # It fills a rollout, and returns the episodes.
-Pace = Callable[[Pool, Rollout], list[Episode]]
-MakePool = Callable[..., Pool]
+Pace = Callable[[EnvironmentPool, Rollout], list[Episode]]
+MakePool = Callable[..., EnvironmentPool]
 
 
 @pytest.fixture
@@ -60,7 +60,7 @@ def make_pool(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> MakePool:
     monkeypatch.setattr(AttributeUpdater, "changeable", lambda self: frozenset())
     monkeypatch.setattr("zpala.environments.adapters.create.resolve", cache(resolve))
 
-    def make(world: World, layout: Layout, options: PoolOptions = PoolOptions(), **settings: Any) -> Pool:  # noqa: B008
+    def make(world: World, layout: Layout, options: PoolOptions = PoolOptions(), **settings: Any) -> EnvironmentPool:  # noqa: B008
         config = EnvironmentConfig(
             id=f"{simulation.__name__}:{layout.factory}",
             args=dict(layout.args),
@@ -69,7 +69,7 @@ def make_pool(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> MakePool:
             **settings,
         )
         instances = numbered_instances(0, layout.num_envs, tmp_path)
-        return Pool(config, instances, range(layout.num_envs), options, world)
+        return EnvironmentPool(config, instances, range(layout.num_envs), options, world)
 
     return make
 
@@ -88,7 +88,7 @@ def choose_actions(rollout: Rollout, t: int, columns: slice) -> None:
     rollout.action(t, 0, rollout.num_envs)[columns] = observations % ACTIONS
 
 
-def lock_step(pool: Pool, rollout: Rollout) -> list[Episode]:
+def lock_step(pool: EnvironmentPool, rollout: Rollout) -> list[Episode]:
     episodes = []
     for t in range(rollout.num_steps):
         choose_actions(rollout, t, slice(None))
@@ -96,7 +96,7 @@ def lock_step(pool: Pool, rollout: Rollout) -> list[Episode]:
     return episodes
 
 
-def own_pace(pool: Pool, rollout: Rollout) -> list[Episode]:
+def own_pace(pool: EnvironmentPool, rollout: Rollout) -> list[Episode]:
     episodes = []
     sent = dict.fromkeys(pool.groups, 0)
     stepping: set[Any] = set()
@@ -117,7 +117,7 @@ def own_pace(pool: Pool, rollout: Rollout) -> list[Episode]:
     return episodes
 
 
-def play(pool: Pool, world: World, num_steps: int, pace: Pace = lock_step) -> list[Episode]:
+def play(pool: EnvironmentPool, world: World, num_steps: int, pace: Pace = lock_step) -> list[Episode]:
     """Starts the pool, fills a rollout, and compares everything with the ledger."""
     pool.start()
     spec = pool.format.spec
@@ -158,7 +158,7 @@ def check_steps(rollout: Rollout, world: World) -> None:
         assert steps == world.steps[column], f"column {column}"
 
 
-def check_episodes(pool: Pool, episodes: list[Episode], world: World) -> None:
+def check_episodes(pool: EnvironmentPool, episodes: list[Episode], world: World) -> None:
     for environment in range(pool.num_envs):
         reported = [episode for episode in episodes if episode.environment == environment]
         results = world.results[environment]
@@ -171,11 +171,11 @@ def check_episodes(pool: Pool, episodes: list[Episode], world: World) -> None:
         assert (running.return_, running.length) == pytest.approx((game.return_, game.length) if game else (0, 0))
 
 
-def possible_faults(call: CallKind, layout: Layout) -> list[Fault]:
+def possible_faults(call: EnvCallKind, layout: Layout) -> list[Fault]:
     faults = [Fault.EXCEPTION, Fault.HANG]
-    if call in (CallKind.FIRST_RESET, CallKind.RESET, CallKind.STEP):
+    if call in (EnvCallKind.FIRST_RESET, EnvCallKind.RESET, EnvCallKind.STEP):
         faults.append(Fault.NAN_OBSERVATION)
-    if call is CallKind.STEP:
+    if call is EnvCallKind.STEP:
         faults.append(Fault.NAN_REWARD)
     if layout.workers:
         faults.append(Fault.DEATH)
@@ -208,7 +208,7 @@ def test_a_fault_at_every_point(
 ) -> None:
     def run(faults: Mapping[Point, Fault]) -> World:
         # Every run has this crash, too, so that the calls of a replacement are among the points.
-        world = World(planned({Point(1, CallKind.STEP, 2): Fault.EXCEPTION, **faults}), penalty=penalty)
+        world = World(planned({Point(1, EnvCallKind.STEP, 2): Fault.EXCEPTION, **faults}), penalty=penalty)
         pool = make_pool(world, layout, timeout_s=TIMEOUT_S)
         thread_hangs = not layout.workers and Fault.HANG in faults.values()
         try:
@@ -223,11 +223,11 @@ def test_a_fault_at_every_point(
 
     points = run({}).calls
     assert {point.call for point in points} == {
-        CallKind.CREATE,
-        CallKind.FIRST_RESET,
-        CallKind.STEP,
-        CallKind.RESET,
-        CallKind.CLOSE,
+        EnvCallKind.CREATE,
+        EnvCallKind.FIRST_RESET,
+        EnvCallKind.STEP,
+        EnvCallKind.RESET,
+        EnvCallKind.CLOSE,
     }
     cases = [(point, fault) for point in points for fault in possible_faults(point.call, layout)]
     record_property("faults", len(cases))
@@ -252,9 +252,9 @@ def test_many_random_faults_and_slow_calls(make_pool: MakePool, layout: Layout, 
             ]
             return generator.choice(faults) if generator.random() < 0.08 else None
 
-        def duration_s(call: CallKind, environment: int) -> float:
+        def duration_s(call: EnvCallKind, environment: int) -> float:
             # A few slow starts in a row would reach the limit of an outage, unless another worker goes on.
-            limit_s = 20.0 if layout.workers and call in (CallKind.CREATE, CallKind.FIRST_RESET) else 2.0
+            limit_s = 20.0 if layout.workers and call in (EnvCallKind.CREATE, EnvCallKind.FIRST_RESET) else 2.0
             return 0.99 * limit_s if generator.random() < 0.03 else generator.uniform(0.0, 0.2)
 
         world = World(fault_at, duration_s, PENALTY if seed % 2 else None)
@@ -279,11 +279,11 @@ def away(begin: float, end: float) -> Callable[[Point, float], Fault | None]:
     return lambda point, now: Fault.EXCEPTION if begin <= now < end else None
 
 
-def instant_but_steps(call: CallKind, environment: int) -> float:
-    return 1.0 if call is CallKind.STEP else 0.0
+def instant_but_steps(call: EnvCallKind, environment: int) -> float:
+    return 1.0 if call is EnvCallKind.STEP else 0.0
 
 
-def times_of(world: World, call: CallKind, environment: int = 0) -> list[float]:
+def times_of(world: World, call: EnvCallKind, environment: int = 0) -> list[float]:
     return [time for point, time in world.calls.items() if point[:2] == (environment, call)]
 
 
@@ -291,7 +291,9 @@ def times_of(world: World, call: CallKind, environment: int = 0) -> list[float]:
     ("workers", "expected_s"), [(0, 2 * (300 + 5 * 60)), (1, 2 * (300 + 5 * 60)), (2, 300 + 5 * 60)]
 )
 def test_a_slow_simulator_is_never_given_up(make_pool: MakePool, workers: int, expected_s: float) -> None:
-    world = World(duration_s=lambda call, environment: {CallKind.CREATE: 300.0, CallKind.STEP: 60.0}.get(call, 0.0))
+    world = World(
+        duration_s=lambda call, environment: {EnvCallKind.CREATE: 300.0, EnvCallKind.STEP: 60.0}.get(call, 0.0)
+    )
     episodes = play(make_pool(world, Layout("Single", 2, workers)), world, 5)
     assert world.time == expected_s
     assert [episode.crashed for episode in episodes] == [False] * 4
@@ -301,7 +303,7 @@ def test_a_slow_simulator_is_never_given_up(make_pool: MakePool, workers: int, e
 def test_pauses_grow_up_to_a_limit(make_pool: MakePool) -> None:
     world = World(away(1.5, 62.0), instant_but_steps)
     play(make_pool(world, ALONE), world, 5)
-    attempts = times_of(world, CallKind.CREATE)[1:]
+    attempts = times_of(world, EnvCallKind.CREATE)[1:]
     assert attempts[0] == 2.0  # The first attempt follows the failed reset at once.
     pauses = [later - earlier for earlier, later in pairwise(attempts)]
     expected = [FIRST_PAUSE_S * 2**doublings for doublings in range(6)] + [LONGEST_PAUSE_S] * 5
@@ -322,7 +324,7 @@ def test_the_others_go_on_while_one_is_down(make_pool: MakePool, workers: int) -
     assert world.time == 32 * 200 > DEFAULTS.outage_limit_s
     assert len(world.steps[0]) == 32
     assert pool.down() == [1]
-    assert len(times_of(world, CallKind.CREATE, 1)) > 32  # It is still being tried.
+    assert len(times_of(world, EnvCallKind.CREATE, 1)) > 32  # It is still being tried.
 
 
 @pytest.mark.slow
@@ -331,10 +333,12 @@ def test_the_others_go_on_while_one_is_down(make_pool: MakePool, workers: int) -
 def test_an_absent_server_costs_only_its_absence(make_pool: MakePool, layout: Layout, penalty: float | None) -> None:
     world = World(away(3.0, 63.0), instant_but_steps, penalty)
     episodes = play(make_pool(world, layout, timeout_s=30.0), world, 25)
-    resumed_at = min(time for point, time in world.calls.items() if point.call is CallKind.FIRST_RESET and time >= 63)
+    resumed_at = min(
+        time for point, time in world.calls.items() if point.call is EnvCallKind.FIRST_RESET and time >= 63
+    )
     assert resumed_at <= 63 + LONGEST_PAUSE_S + SLACK_S
     for environment in range(layout.num_envs):
-        assert max(times_of(world, CallKind.STEP, environment)) > 63
+        assert max(times_of(world, EnvCallKind.STEP, environment)) > 63
         assert sum(episode.crashed for episode in episodes if episode.environment == environment) <= 1
 
 
@@ -349,15 +353,15 @@ def test_the_pool_gives_up_only_after_the_limit_of_an_outage(make_pool: MakePool
 @pytest.mark.parametrize(
     ("call", "fault", "error", "message"),
     [
-        (CallKind.CREATE, Fault.EXCEPTION, ConfigError, "planned for CREATE"),
-        (CallKind.FIRST_RESET, Fault.EXCEPTION, EnvironmentFailed, "planned for FIRST_RESET"),
-        (CallKind.STEP, Fault.EXCEPTION, EnvironmentFailed, "planned for STEP"),
-        (CallKind.STEP, Fault.NAN_REWARD, EnvironmentFailed, "not a finite number"),
+        (EnvCallKind.CREATE, Fault.EXCEPTION, ConfigError, "planned for CREATE"),
+        (EnvCallKind.FIRST_RESET, Fault.EXCEPTION, EnvironmentFailed, "planned for FIRST_RESET"),
+        (EnvCallKind.STEP, Fault.EXCEPTION, EnvironmentFailed, "planned for STEP"),
+        (EnvCallKind.STEP, Fault.NAN_REWARD, EnvironmentFailed, "not a finite number"),
     ],
 )
 @pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
 def test_a_simulator_that_has_never_worked_fails_at_once(
-    make_pool: MakePool, layout: Layout, call: CallKind, fault: Fault, error: type[Exception], message: str
+    make_pool: MakePool, layout: Layout, call: EnvCallKind, fault: Fault, error: type[Exception], message: str
 ) -> None:
     world = World(lambda point, now: fault if point.call is call else None)
     with pytest.raises(error, match=message):
@@ -365,8 +369,8 @@ def test_a_simulator_that_has_never_worked_fails_at_once(
     assert world.time < 3.0
 
 
-@pytest.mark.parametrize("call", [CallKind.CREATE, CallKind.FIRST_RESET, CallKind.STEP])
-def test_a_simulator_that_has_worked_elsewhere_is_awaited(make_pool: MakePool, call: CallKind) -> None:
+@pytest.mark.parametrize("call", [EnvCallKind.CREATE, EnvCallKind.FIRST_RESET, EnvCallKind.STEP])
+def test_a_simulator_that_has_worked_elsewhere_is_awaited(make_pool: MakePool, call: EnvCallKind) -> None:
     world = World(lambda point, now: Fault.EXCEPTION if point.call is call and now < 100 else None)
     play(make_pool(world, ALONE, PoolOptions(has_worked=lambda: True)), world, 25)
     assert world.steps[0]
@@ -375,11 +379,11 @@ def test_a_simulator_that_has_worked_elsewhere_is_awaited(make_pool: MakePool, c
 @pytest.mark.parametrize(
     ("point", "limit_s"),
     [
-        (Point(0, CallKind.CREATE, 0), DEFAULTS.start_limit_s),
-        (Point(0, CallKind.FIRST_RESET, 0), DEFAULTS.start_limit_s),
-        (Point(0, CallKind.STEP, 1), DEFAULTS.timeout_s),
-        (Point(0, CallKind.RESET, 0), DEFAULTS.timeout_s),
-        (Point(0, CallKind.CLOSE, 0), DEFAULTS.timeout_s),
+        (Point(0, EnvCallKind.CREATE, 0), DEFAULTS.start_limit_s),
+        (Point(0, EnvCallKind.FIRST_RESET, 0), DEFAULTS.start_limit_s),
+        (Point(0, EnvCallKind.STEP, 1), DEFAULTS.timeout_s),
+        (Point(0, EnvCallKind.RESET, 0), DEFAULTS.timeout_s),
+        (Point(0, EnvCallKind.CLOSE, 0), DEFAULTS.timeout_s),
     ],
 )
 def test_a_hanging_call_is_abandoned_at_its_limit(make_pool: MakePool, point: Point, limit_s: float) -> None:
@@ -394,21 +398,21 @@ def test_a_hanging_call_is_abandoned_at_its_limit(make_pool: MakePool, point: Po
 def test_the_limit_grows_with_the_longest_step(make_pool: MakePool) -> None:
     step_durations = iter([200.0, 700.0, 1.0])
     world = World(
-        planned({Point(0, CallKind.STEP, 2): Fault.HANG}),
-        lambda call, _: next(step_durations) if call is CallKind.STEP else 0.0,
+        planned({Point(0, EnvCallKind.STEP, 2): Fault.HANG}),
+        lambda call, _: next(step_durations) if call is EnvCallKind.STEP else 0.0,
     )
     play(make_pool(world, ALONE), world, 3)
     ((call, waited_s),) = world.abandoned
-    assert call is CallKind.STEP
+    assert call is EnvCallKind.STEP
     assert waited_s == pytest.approx(4 * 700, abs=2 * SLACK_S)
 
 
 @pytest.mark.parametrize(("seconds", "notices"), [(4.5, 0), (5.5, 1), (70.0, 3)])
 @pytest.mark.parametrize(
-    "slow_call", [CallKind.CREATE, CallKind.FIRST_RESET, CallKind.STEP, CallKind.RESET, CallKind.CLOSE]
+    "slow_call", [EnvCallKind.CREATE, EnvCallKind.FIRST_RESET, EnvCallKind.STEP, EnvCallKind.RESET, EnvCallKind.CLOSE]
 )
 def test_a_long_wait_is_logged(
-    make_pool: MakePool, caplog: pytest.LogCaptureFixture, slow_call: CallKind, seconds: float, notices: int
+    make_pool: MakePool, caplog: pytest.LogCaptureFixture, slow_call: EnvCallKind, seconds: float, notices: int
 ) -> None:
     durations = iter([seconds])
     world = World(duration_s=lambda call, _: next(durations, 0.0) if call is slow_call else 0.0)
@@ -423,7 +427,7 @@ def test_a_long_wait_is_logged(
 def test_a_long_wait_is_not_blamed_on_a_call_that_has_just_begun(
     make_pool: MakePool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    world = World(duration_s=lambda call, _: 4.8 if call is CallKind.CREATE else 0.0)
+    world = World(duration_s=lambda call, _: 4.8 if call is EnvCallKind.CREATE else 0.0)
     with caplog.at_level(logging.INFO, "zpala"), make_pool(world, Layout("Single", 2, 1)) as pool:
         play(pool, world, 3)
     assert caplog.messages == ["waiting for the simulators"]

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from tests.environments.pools import started, started_vector
 from tests.rl.scripted import Game, ScriptedEnv
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import Pool
+from zpala.environments.stepping.pool import EnvironmentPool
 from zpala.rl.action_spaces import ActionSpace, Discrete
 from zpala.rl.learning.returns import discounts, n_step_returns
 from zpala.rl.rollout import Rollout
@@ -24,7 +24,7 @@ from zpala.rl.rollout import Rollout
 Policy = Callable[[NDArray[Any]], NDArray[Any]]
 
 
-def new_rollout(pool: Pool, steps: int) -> Rollout:
+def new_rollout(pool: EnvironmentPool, steps: int) -> Rollout:
     """Returns a rollout that begins with the first observations of ``pool``."""
     columns = len(pool.row.valid)
     rollout = Rollout(pool.format.spec, steps, columns)
@@ -32,7 +32,7 @@ def new_rollout(pool: Pool, steps: int) -> Rollout:
     return rollout
 
 
-def play(pool: Pool, steps: int, policy: Policy | None = None) -> tuple[Rollout, list[list[Episode]]]:
+def play(pool: EnvironmentPool, steps: int, policy: Policy | None = None) -> tuple[Rollout, list[list[Episode]]]:
     """Returns a rollout, and the episodes that each step ended. The default action is 0."""
     rollout = new_rollout(pool, steps)
     n = rollout.num_envs
@@ -53,7 +53,7 @@ def alternating(observation: NDArray[Any]) -> NDArray[np.int64]:
     return np.asarray(observation.sum(axis=1) % 2, dtype=np.int64)
 
 
-def scripted(scripts: list[list[Game]], mode: AutoresetMode) -> Pool:
+def scripted(scripts: list[list[Game]], mode: AutoresetMode) -> EnvironmentPool:
     envs = [ScriptedEnv(number, games) for number, games in reversed(list(enumerate(scripts)))]
     return started_vector(SyncVectorEnv([envs.pop for _ in scripts], autoreset_mode=mode))
 

@@ -10,7 +10,7 @@ import pytest
 from tests.environments.pools import environment_spec, started
 from tests.environments.test_make import play, random_policy
 from tests.rl.scripted import make_levers
-from zpala.environments.registry import AtariGame, Factory, resolve
+from zpala.environments.registry import AtariGame, EnvFactory, resolve
 from zpala.errors import ConfigError, UnsupportedEnvironment
 from zpala.rl.action_spaces import Discrete
 
@@ -61,8 +61,8 @@ def test_a_package_with_the_register_function_of_gymnasium(tmp_path: Path, monke
 
 def test_a_factory_of_a_module_or_of_a_file() -> None:
     module, file = resolve("tests.rl.scripted:make"), resolve(f"{SCRIPTED}:make")
-    assert isinstance(module, Factory)
-    assert isinstance(file, Factory)
+    assert isinstance(module, EnvFactory)
+    assert isinstance(file, EnvFactory)
     assert module.name == "tests.rl.scripted:make"
     assert file.name == "scripted.py:make"
     assert environment_spec(f"{SCRIPTED}:make").actions == Discrete(2)

@@ -23,7 +23,7 @@ from tests.waiting import LIMIT_S, wait_until
 from zpala.environments.adapters.instance_identity import numbered_instances
 from zpala.environments.stepping import worker
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import Pool, PoolOptions
+from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.environments.wrapping.attribute_overrides import AttributeOverride
 from zpala.errors import EnvironmentFailed, Interrupted, UnsupportedEnvironment
 from zpala.system.child_process import ChildProcess
@@ -32,10 +32,10 @@ HERE = "tests.environments.fragile"
 SLOW = pytest.mark.slow
 PLACES = [0, pytest.param(1, marks=SLOW), pytest.param(3, marks=SLOW)]  # workers for three instances
 
-Start = Callable[..., Pool]
+Start = Callable[..., EnvironmentPool]
 
 
-def steps(pool: Pool, count: int) -> list[Episode]:
+def steps(pool: EnvironmentPool, count: int) -> list[Episode]:
     """Steps with the action 0."""
     return [episode for _ in range(count) for episode in pool.step(np.zeros(len(pool.row.valid), np.int64))]
 
@@ -44,7 +44,7 @@ def steps(pool: Pool, count: int) -> list[Episode]:
 def start(tmp_path: Path) -> Iterator[Start]:
     def start(
         *faults: tuple[str, str], name: str = "Fragile", check: Callable[[], None] = lambda: None, **settings: Any
-    ) -> Pool:
+    ) -> EnvironmentPool:
         args = settings.pop("args", {}) | ({"folder": str(tmp_path), "faults": list(faults)} if faults else {})
         instances = numbered_instances(0, 3, tmp_path / "instances")
         return started(

@@ -17,7 +17,7 @@ from gymnasium.wrappers.vector import NormalizeReward as NormalizeRewards
 
 from tests.cases import slow_except
 from tests.environments.pools import environment_spec, started
-from zpala.environments.stepping.pool import Pool, PoolOptions
+from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.environments.wrapping.wrapper_state import load_wrapper_state, read_wrapper_state
 from zpala.errors import UnsupportedEnvironment
 
@@ -86,7 +86,7 @@ class Remembers(gymnasium.Wrapper[Any, Any, Any, Any]):
         self.steps = state["steps"]
 
 
-def step(pool: Pool, count: int) -> None:
+def step(pool: EnvironmentPool, count: int) -> None:
     for t in range(count):
         pool.step(np.full(pool.num_envs, t % 2))
 
@@ -105,7 +105,7 @@ MAKING: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("making", slow_except(MAKING.values(), MAKING["by name"], MAKING["own"]), ids=MAKING)
 def test_new_environments_continue_with_what_earlier_ones_have_learned(making: dict[str, Any]) -> None:
-    def made(states: Any, frozen: bool = False, num_envs: int = 3) -> Pool:
+    def made(states: Any, frozen: bool = False, num_envs: int = 3) -> EnvironmentPool:
         return started(
             num_envs=num_envs, options=PoolOptions(states=states, frozen=frozen, deterministic=True), **making
         )

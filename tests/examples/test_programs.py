@@ -20,7 +20,7 @@ from tests.waiting import LIMIT_S
 from zpala.diagnostics.environment_check import examine
 from zpala.environments.settings import EnvironmentConfig
 from zpala.gossip.hosts import parse_hosts
-from zpala.results.evaluate import PlayOptions, evaluate_runs
+from zpala.results.evaluate import EvaluationOptions, evaluate_runs
 from zpala.runs.metrics_log import read_rows
 from zpala.transport.rank_claim import PORTS, is_own_address
 
@@ -170,7 +170,7 @@ def test_an_algorithm_of_ones_own_learns_and_is_evaluated_from_anywhere(
         assert column(run / "nodes" / name, "charts/episodic_return")[-1] > 44.0, "a random policy gets 22"
         assert column(run / "nodes" / name, "gossip/deltas_applied")[-1] > 0
     monkeypatch.chdir(processes.folder)
-    assert evaluate_runs([run], PlayOptions(8)).scores[-1].mean > 44.0
+    assert evaluate_runs([run], EvaluationOptions(8)).scores[-1].mean > 44.0
 
 
 @pytest.mark.slow
@@ -189,7 +189,7 @@ def test_a_network_of_ones_own_learns_resumes_and_is_evaluated_from_anywhere(
         assert column(run / "nodes" / name, "gossip/deltas_applied")[-1] > 0
         assert "custom_network.py:Residual(blocks=3) 64" in (run / "nodes" / name / "log.txt").read_text()
     monkeypatch.chdir(processes.folder)
-    assert evaluate_runs([run], PlayOptions(8)).scores[-1].mean > 44.0, "a random policy gets 22"
+    assert evaluate_runs([run], EvaluationOptions(8)).scores[-1].mean > 44.0, "a random policy gets 22"
 
 
 @pytest.mark.slow
@@ -240,4 +240,4 @@ def test_the_reactor_is_learned(processes: Processes) -> None:
     run = processes.folder / "run"
     done = processes(*command_in("reactor.py", "zpala"), "--run-dir", run, cwd=ROOT)
     assert done.end() == 0, done.text
-    assert evaluate_runs([run], PlayOptions(3), trust=True).scores[-1].mean > -15.0, "random actions get -50"
+    assert evaluate_runs([run], EvaluationOptions(3), trust=True).scores[-1].mean > -15.0, "random actions get -50"

@@ -19,12 +19,12 @@ import xxhash
 from tests.waiting import wait_until
 from zpala.errors import RunDirectoryError
 from zpala.experience import files
-from zpala.experience.files import LogFileHeader, LogWriter, log_files, read_file, read_files
+from zpala.experience.files import LogFileHeader, LogFileWriter, log_files, read_file, read_files
 from zpala.gossip.events import TransitionChunk
-from zpala.gossip.messages import LogId
+from zpala.gossip.messages import ExperienceLogId
 from zpala.runs.directory import refuse_links
 
-LOG = LogId(0, 7)
+LOG = ExperienceLogId(0, 7)
 HEADER = LogFileHeader(log=LOG, task="", fields=[("position", "<i8", ())])
 
 
@@ -34,12 +34,12 @@ def _no_wait_for_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def writer(tmp_path: Path) -> Iterator[LogWriter]:
-    with closing(LogWriter(tmp_path, HEADER, 10**6)) as writer:
+def writer(tmp_path: Path) -> Iterator[LogFileWriter]:
+    with closing(LogFileWriter(tmp_path, HEADER, 10**6)) as writer:
         yield writer
 
 
-def write(writer: LogWriter, first: int, stop: int, log: LogId = LOG) -> None:
+def write(writer: LogFileWriter, first: int, stop: int, log: ExperienceLogId = LOG) -> None:
     """Writes steps whose records are their positions."""
     writer.append(TransitionChunk(log, first, np.arange(first, stop).tobytes()))
     writer.flush()
@@ -58,7 +58,7 @@ def frame(content: bytes) -> bytes:
     return struct.pack("<IIQ", len(content), len(content), xxhash.xxh3_64_intdigest(content)) + content
 
 
-def three_frames(writer: LogWriter, node: Path) -> tuple[Path, list[int]]:
+def three_frames(writer: LogFileWriter, node: Path) -> tuple[Path, list[int]]:
     """Returns a file with two steps in each frame, and its size after each."""
     sizes = []
     for first in (0, 2, 4):
@@ -67,7 +67,7 @@ def three_frames(writer: LogWriter, node: Path) -> tuple[Path, list[int]]:
     return log_files(node)[0], sizes
 
 
-def test_a_torn_end_is_ignored(writer: LogWriter, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_torn_end_is_ignored(writer: LogFileWriter, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path, sizes = three_frames(writer, tmp_path)
     for cut in range(sizes[-1], -1, -1):
         os.truncate(path, cut)
@@ -76,7 +76,7 @@ def test_a_torn_end_is_ignored(writer: LogWriter, tmp_path: Path, caplog: pytest
 
 
 def test_damage_costs_the_rest_of_a_file_with_a_warning(
-    writer: LogWriter, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    writer: LogFileWriter, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     path, sizes = three_frames(writer, tmp_path)
     intact = path.read_bytes()
@@ -90,7 +90,7 @@ def test_damage_costs_the_rest_of_a_file_with_a_warning(
 @pytest.mark.parametrize("count", [7, 190, 2500])
 def test_the_oldest_steps_go_at_the_limit(tmp_path: Path, count: int) -> None:
     limit = 16_000
-    with closing(LogWriter(tmp_path, HEADER, limit)) as writer:
+    with closing(LogFileWriter(tmp_path, HEADER, limit)) as writer:
         for stop in range(count, 5001, count):
             write(writer, stop - count, stop)
             size = sum(path.stat().st_size for path in log_files(tmp_path))
@@ -102,14 +102,14 @@ def test_the_oldest_steps_go_at_the_limit(tmp_path: Path, count: int) -> None:
 
 def test_the_limit_includes_the_logs_of_earlier_processes(tmp_path: Path) -> None:
     for number in (9, 10, 11):
-        with closing(LogWriter(tmp_path, HEADER, 16_000)) as writer:
-            write(writer, 0, 1000, LogId(0, number))
+        with closing(LogFileWriter(tmp_path, HEADER, 16_000)) as writer:
+            write(writer, 0, 1000, ExperienceLogId(0, number))
     assert {file.chunk.log.number for file in read_files([tmp_path])} == {10, 11}
 
 
 @pytest.mark.parametrize("fault", ["little room", "a torn write", "no quota"])
 def test_a_full_disk_costs_only_the_steps_of_that_time(
-    writer: LogWriter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, fault: str
+    writer: LogFileWriter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, fault: str
 ) -> None:
     def fail(descriptor: int) -> None:
         is_first_file = os.path.samestat(os.fstat(descriptor), first_file.stat())
@@ -134,14 +134,14 @@ def test_a_full_disk_costs_only_the_steps_of_that_time(
     assert all(path.stat().st_size for path in log_files(tmp_path))
 
 
-def test_steps_reach_the_disk_without_another_call(writer: LogWriter, tmp_path: Path) -> None:
+def test_steps_reach_the_disk_without_another_call(writer: LogFileWriter, tmp_path: Path) -> None:
     writer.append(TransitionChunk(LOG, 0, np.arange(3).tobytes()))
     wait_until(lambda: positions(tmp_path) == [0, 1, 2])
 
 
 def test_a_log_that_is_written_again_replaces_its_file(tmp_path: Path) -> None:
     for stop in (5, 3):
-        with closing(LogWriter(tmp_path, HEADER, 10**6)) as writer:
+        with closing(LogFileWriter(tmp_path, HEADER, 10**6)) as writer:
             write(writer, 0, stop)
     assert positions(tmp_path) == [0, 1, 2]
 
@@ -168,7 +168,7 @@ def test_a_hostile_header_is_refused(tmp_path: Path, change: dict[str, Any]) -> 
 
 
 def test_links_fifos_and_huge_files_are_not_read(
-    writer: LogWriter, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    writer: LogFileWriter, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     write(writer, 0, 2)
     (path,) = log_files(tmp_path)

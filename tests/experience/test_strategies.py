@@ -14,17 +14,17 @@ from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.pending_steps import ALL_SLOTS, ConsumerOffsets, EncodedTransition
 from zpala.experience.strategies.shared_batch import POLICY_AGE_MAX, SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
-from zpala.experience.strategies.sharing import RoundAction, SharingStrategy
-from zpala.experience.strategies.strategy import GossipLink, RoundSettings, Strategy
+from zpala.experience.strategies.sharing import RoundDecision, SharingStrategy
+from zpala.experience.strategies.strategy import BatchingSettings, GossipLink, Strategy
 from zpala.gossip import codec
 from zpala.gossip.events import ClusterView
-from zpala.gossip.messages import COUNT_MAX, LogDigest, LogId, RoundEntry, RoundStatus
+from zpala.gossip.messages import COUNT_MAX, BatchRoundEntry, BatchRoundStatus, ExperienceLogDigest, ExperienceLogId
 
 SIZE = 4
 BUDGET = 10**6
 WAIT_S = 5.0
-ROUND_SETTINGS = RoundSettings(num_steps=SIZE, slots=1, shortest=1, size_max=100, wait_s=WAIT_S)
-OWN, PEER, GONE = LogId(1, 1), LogId(0, 1), LogId(2, 1)
+ROUND_SETTINGS = BatchingSettings(num_steps=SIZE, slots=1, shortest=1, size_max=100, wait_s=WAIT_S)
+OWN, PEER, GONE = ExperienceLogId(1, 1), ExperienceLogId(0, 1), ExperienceLogId(2, 1)
 
 
 @dataclass
@@ -66,12 +66,12 @@ def shared_replay() -> SharedReplay:
     return SharedReplay(ROUND_SETTINGS, OWN, 1, ProgressCounters(BUDGET), Clock())
 
 
-def decide(strategy: SharingStrategy, now: float) -> RoundAction:
+def decide(strategy: SharingStrategy, now: float) -> RoundDecision:
     cast(Clock, strategy._clock).now = now
     return strategy.decide()
 
 
-def add(strategy: Strategy, log: LogId, count: int, version: int | None = None, slot: int = 0) -> None:
+def add(strategy: Strategy, log: ExperienceLogId, count: int, version: int | None = None, slot: int = 0) -> None:
     """Appends steps to ``log``. By default, the current model has chosen their actions."""
     first = strategy.steps.lengths[log]
     version = strategy.progress.learned if version is None else version
@@ -83,21 +83,21 @@ def add(strategy: Strategy, log: LogId, count: int, version: int | None = None, 
 
 
 def set_view(strategy: SharingStrategy, leading: int | None = None, **fields: int) -> None:
-    """Shows one live peer, whose ``RoundStatus`` has these ``fields``."""
-    peer = RoundStatus(PEER.number, slots=1)._replace(**fields)
+    """Shows one live peer, whose ``BatchRoundStatus`` has these ``fields``."""
+    peer = BatchRoundStatus(PEER.number, slots=1)._replace(**fields)
     strategy.set_view(
         ClusterView(rounds=((PEER.rank, peer),), leading=peer.learned if leading is None else leading, live=1)
     )
 
 
-def learn(strategy: Strategy) -> dict[LogId, list[int]]:
+def learn(strategy: Strategy) -> dict[ExperienceLogId, list[int]]:
     """Makes an update, and returns the positions of its steps."""
     batch = strategy.batch()
     strategy.commit(batch, LINK, 0.0)
     return {log: [step.position for step in steps] for (log, _), steps in batch.items()}
 
 
-def offsets(learned: int, logs: Iterable[tuple[LogId, int]] = ()) -> ConsumerOffsets:
+def offsets(learned: int, logs: Iterable[tuple[ExperienceLogId, int]] = ()) -> ConsumerOffsets:
     return ConsumerOffsets(learned=learned, logs=[(log, {ALL_SLOTS: position}) for log, position in logs])
 
 
@@ -106,12 +106,12 @@ def test_a_batch_waits_for_the_closed_steps_of_a_peer_and_surplus_ones_enter_the
     set_view(strategy)
     add(strategy, OWN, 2)
     add(strategy, PEER, 2)
-    assert decide(strategy, 0.0) is RoundAction.WAIT
+    assert decide(strategy, 0.0) is RoundDecision.WAIT
     add(strategy, OWN, 1)
     set_view(strategy, closed=SIZE, closed_at=3)
-    assert decide(strategy, 0.1) is RoundAction.WAIT
+    assert decide(strategy, 0.1) is RoundDecision.WAIT
     add(strategy, PEER, 1)
-    assert decide(strategy, 0.2) is RoundAction.UPDATE
+    assert decide(strategy, 0.2) is RoundDecision.UPDATE
     assert learn(strategy) == {PEER: [0, 1, 2], OWN: [0]}
     add(strategy, PEER, 3)
     assert learn(strategy) == {PEER: [3, 4], OWN: [1, 2]}
@@ -123,7 +123,7 @@ def test_a_node_closes_its_round_when_a_peer_has() -> None:
     set_view(strategy, closed=SIZE, closed_at=3)
     decide(strategy, 0.0)
     add(strategy, OWN, 1)
-    assert strategy.take_announcement() == RoundStatus(OWN.number, 1, 0, SIZE, closed=SIZE, closed_at=1)
+    assert strategy.take_announcement() == BatchRoundStatus(OWN.number, 1, 0, SIZE, closed=SIZE, closed_at=1)
     assert strategy.take_announcement(is_overdue=True) is None
 
 
@@ -132,18 +132,18 @@ def test_a_peer_that_never_closes_costs_one_wait() -> None:
     set_view(strategy)
     add(strategy, OWN, 2 * SIZE)
     assert [decide(strategy, now) for now in (0.0, WAIT_S - 0.1, WAIT_S)] == [
-        *2 * [RoundAction.WAIT],
-        RoundAction.UPDATE,
+        *2 * [RoundDecision.WAIT],
+        RoundDecision.UPDATE,
     ]
     learn(strategy)
-    assert decide(strategy, WAIT_S) is RoundAction.UPDATE
+    assert decide(strategy, WAIT_S) is RoundDecision.UPDATE
 
 
 def test_no_node_waits_for_a_peer_that_has_loaded_the_next_model() -> None:
     strategy = shared_batch()
     add(strategy, OWN, SIZE)
     set_view(strategy, learned=SIZE)
-    assert decide(strategy, 0.0) is RoundAction.UPDATE
+    assert decide(strategy, 0.0) is RoundDecision.UPDATE
 
 
 @pytest.mark.parametrize("is_off_policy", [False, True])
@@ -153,7 +153,7 @@ def test_late_steps_are_dropped_only_on_policy_and_beyond_the_age_limit(is_off_p
     strategy.load_offsets(offsets(age * SIZE))
     add(strategy, GONE, 2, version=0)
     add(strategy, OWN, SIZE)
-    assert decide(strategy, 0.0) is RoundAction.UPDATE
+    assert decide(strategy, 0.0) is RoundDecision.UPDATE
     assert (GONE in learn(strategy)) == (is_off_policy or age == POLICY_AGE_MAX)
 
 
@@ -224,12 +224,12 @@ def test_a_node_that_is_overtaken_with_all_steps_at_hand_loads_a_state_even_if_i
     strategy = shared_batch()
     add(strategy, OWN, 1)
     set_view(strategy, learned=SIZE, closed=SIZE, closed_at=2)
-    assert decide(strategy, 0.0) is RoundAction.WAIT
+    assert decide(strategy, 0.0) is RoundDecision.WAIT
     add(strategy, PEER, 2)
-    assert decide(strategy, 0.0) is RoundAction.COPY
+    assert decide(strategy, 0.0) is RoundDecision.COPY
     add(strategy, OWN, 1)
-    assert decide(strategy, 0.0) is RoundAction.COPY
-    assert decide(strategy, WAIT_S) is RoundAction.UPDATE
+    assert decide(strategy, 0.0) is RoundDecision.COPY
+    assert decide(strategy, WAIT_S) is RoundDecision.UPDATE
 
 
 def test_simulators_pause_at_a_backlog_unless_a_neighbour_has_learned_from_it() -> None:
@@ -238,7 +238,7 @@ def test_simulators_pause_at_a_backlog_unless_a_neighbour_has_learned_from_it() 
     assert not strategy.may_step()
     set_view(strategy, learned=2 * SIZE)
     assert strategy.may_step()
-    assert decide(strategy, 0.0) is RoundAction.COPY
+    assert decide(strategy, 0.0) is RoundDecision.COPY
 
 
 # ---- hostile peers ---------------------------------------------------------------------------------------------------
@@ -257,19 +257,21 @@ def test_the_greatest_numbers_in_offsets_and_rounds_still_leave_a_round_that_can
     set_view(strategy, learned=COUNT_MAX, size=COUNT_MAX, closed=COUNT_MAX, closed_at=COUNT_MAX)
     strategy.commit(SIZE, LINK, 0.0)
     add(strategy, OWN, SIZE)
-    assert [decide(strategy, now) for now in (0.0, WAIT_S)] == [RoundAction.COPY, RoundAction.UPDATE]
+    assert [decide(strategy, now) for now in (0.0, WAIT_S)] == [RoundDecision.COPY, RoundDecision.UPDATE]
     assert learn(strategy) == {OWN: [4, 5, 6, 7]}
     own_round = strategy.take_announcement()
     assert own_round is not None
-    assert codec.encode(LogDigest(session=1, run_id=b"", rounds=(RoundEntry(1, 1, 1, own_round),), lengths=(), total=0))
+    assert codec.encode(
+        ExperienceLogDigest(session=1, run_id=b"", rounds=(BatchRoundEntry(1, 1, 1, own_round),), lengths=(), total=0)
+    )
 
 
 def test_invented_logs_and_slots_dont_pile_up_in_the_consumer_offsets() -> None:
     strategy = shared_batch()
     add(strategy, OWN, 1)
     for number in range(10, 20):
-        strategy.load_offsets(ConsumerOffsets(logs=[(LogId(0, number), {0: 5}), (GONE, {number: 5})]))
-    assert dict(strategy.offsets()["logs"]).keys() == {OWN, GONE, LogId(0, 19)}
+        strategy.load_offsets(ConsumerOffsets(logs=[(ExperienceLogId(0, number), {0: 5}), (GONE, {number: 5})]))
+    assert dict(strategy.offsets()["logs"]).keys() == {OWN, GONE, ExperienceLogId(0, 19)}
     for slot in range(100):
         add(strategy, GONE, SIZE, slot=slot)
         learn(strategy)

@@ -24,10 +24,10 @@ from zpala.experience.replay import LogReplayBuffer
 from zpala.experience.strategies.pending_steps import ALL_SLOTS
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
-from zpala.experience.strategies.strategy import RoundSettings
+from zpala.experience.strategies.strategy import BatchingSettings
 from zpala.experience.transition_records import EPISODE, NEXT, SLOT, STEP, VERSION, RolloutPacker, StepFormat, Steps
 from zpala.gossip.events import TransitionChunk
-from zpala.gossip.messages import LogId
+from zpala.gossip.messages import ExperienceLogId
 from zpala.gossip.transition_store import TransitionStore
 from zpala.rl.learning.replay_buffer import EmptyReplayError, FrameReplayBuffer, ReplayBuffer
 from zpala.rl.observation_layout import unpack
@@ -40,13 +40,13 @@ FORMAT = StepFormat(SPEC, {"values": PerStep()})
 
 
 NUMBERS = StepFormat(spec_of("Test", spaces.Box(0.0, 100.0, (1,)), spaces.Discrete(2)), {})
-PEER = LogId(1, 7)
+PEER = ExperienceLogId(1, 7)
 
 
 def log_of(step_format: StepFormat, capacity: int = 100, held: int = 100) -> tuple[ExperienceLog, LogReplayBuffer]:
-    round_settings = RoundSettings(num_steps=2, slots=1, shortest=1, size_max=100, wait_s=1.0)
+    round_settings = BatchingSettings(num_steps=2, slots=1, shortest=1, size_max=100, wait_s=1.0)
     replay = LogReplayBuffer(capacity, clips_rewards=False, pinned=False)
-    strategy = SharedReplay(round_settings, LogId(0, 1), 1, ProgressCounters(1000), lambda: 0.0)
+    strategy = SharedReplay(round_settings, ExperienceLogId(0, 1), 1, ProgressCounters(1000), lambda: 0.0)
     return ExperienceLog(
         step_format, strategy, store=TransitionStore(step_format.dtype.itemsize, held, threading.RLock()), replay=replay
     ), replay
@@ -145,8 +145,8 @@ def test_any_bytes_give_a_finite_rollout(position: int, inserted: bytes) -> None
 
 def test_a_node_that_loads_a_peers_state_finds_the_earlier_steps_in_the_log_and_cuts_no_fragment() -> None:
     """Three simulators have made six steps each, and the model has learned from four of each."""
-    round_settings = RoundSettings(num_steps=6, slots=1, shortest=4, size_max=100, wait_s=1.0)
-    strategy = SharedBatch(round_settings, LogId(0, 1), 1, ProgressCounters(1000), lambda: 0.0)
+    round_settings = BatchingSettings(num_steps=6, slots=1, shortest=4, size_max=100, wait_s=1.0)
+    strategy = SharedBatch(round_settings, ExperienceLogId(0, 1), 1, ProgressCounters(1000), lambda: 0.0)
     strategy.load_offsets({"learned": 12, "logs": [(PEER, {ALL_SLOTS: 12})]})
     log = ExperienceLog(NUMBERS, strategy, store=TransitionStore(NUMBERS.dtype.itemsize, 100))
     steps = numbered([10 * column + step for step in range(6) for column in range(3)])
@@ -171,10 +171,10 @@ def test_overlapping_chunks_count_once_and_a_target_ends_at_a_gap_or_a_crash() -
 
 def test_a_full_buffer_has_the_steps_that_arrived_last() -> None:
     log, replay = log_of(NUMBERS, capacity=5)
-    logs = {LogId(2, 7): [0, 1, 2, 3], LogId(3, 7): [10, 11, 12], PEER: [20, 21, 22]}
+    logs = {ExperienceLogId(2, 7): [0, 1, 2, 3], ExperienceLogId(3, 7): [10, 11, 12], PEER: [20, 21, 22]}
     receive(log, [TransitionChunk(name, 0, numbered(numbers).tobytes()) for name, numbers in logs.items()])
     assert targets(replay) == expected_targets([11, 12, 20, 21, 22])
-    receive(log, [TransitionChunk(LogId(3, 7), 3, numbered([13]).tobytes())])
+    receive(log, [TransitionChunk(ExperienceLogId(3, 7), 3, numbered([13]).tobytes())])
     assert targets(replay) == expected_targets([12, 13, 20, 21, 22])
 
 
@@ -184,7 +184,7 @@ def test_a_step_that_the_proxy_has_overwritten_is_not_sampled(held: int) -> None
     log.append(numbered([0, 1, 2, 3, 4]), is_new=False)
     arrive(log, [TransitionChunk(PEER, 0, numbered(list(range(10, 10 + held - 3))).tobytes())])
     assert targets(replay) == expected_targets([2, 3, 4])
-    arrive(log, [TransitionChunk(LogId(2, 7), 0, numbered(list(range(20, 29))).tobytes())])
+    arrive(log, [TransitionChunk(ExperienceLogId(2, 7), 0, numbered(list(range(20, 29))).tobytes())])
     with pytest.raises(EmptyReplayError):
         targets(replay)
     log.receive()
@@ -215,7 +215,11 @@ def test_a_backlog_waits_in_the_store_and_each_of_its_steps_is_in_one_batch(monk
     steps = numbered(list(range(61)))
     steps["actions"][30] = 9
     receive(
-        log, [TransitionChunk(LogId(2, 7), 500, steps[40:].tobytes()), TransitionChunk(PEER, 0, steps[:35].tobytes())]
+        log,
+        [
+            TransitionChunk(ExperienceLogId(2, 7), 500, steps[40:].tobytes()),
+            TransitionChunk(PEER, 0, steps[:35].tobytes()),
+        ],
     )
     receive(log, [TransitionChunk(PEER, 35, steps[35:40].tobytes())])
     assert len(replay) == 60

@@ -29,8 +29,10 @@ XID = m.ExchangeId(rank=3, incarnation=1_700_000_000_000_000_000, number=77)
 DIGEST = (m.ProcessEntry(0, 1_700_000_000_000_000_000, 1000, 0, "running"), m.ProcessEntry(65535, U64_MAX, U64_MAX))
 RUN_ID = b"\x00\x01\x02\x03\xfc\xfd\xfe\xff"
 SESSION = 2**63 + 1
-LOG = m.LogId(65535, U64_MAX)
-ROUND = m.RoundEntry(65535, U64_MAX, U64_MAX, m.RoundStatus(U64_MAX, 2**20, U64_MAX, U64_MAX, U64_MAX, U64_MAX))
+LOG = m.ExperienceLogId(65535, U64_MAX)
+ROUND = m.BatchRoundEntry(
+    65535, U64_MAX, U64_MAX, m.BatchRoundStatus(U64_MAX, 2**20, U64_MAX, U64_MAX, U64_MAX, U64_MAX)
+)
 CONFIG_FINGERPRINT = {"environment": "CartPole-v1", "network": "mlp ä"}
 
 SAMPLES: list[m.Message] = [
@@ -60,7 +62,9 @@ SAMPLES: list[m.Message] = [
         optimizer_steps=12,
         processes=DIGEST,
     ),
-    m.LogDigest(session=SESSION, run_id=RUN_ID, rounds=(ROUND,), lengths=(m.LogLength(LOG, 200),), total=200),
+    m.ExperienceLogDigest(
+        session=SESSION, run_id=RUN_ID, rounds=(ROUND,), lengths=(m.ExperienceLogLength(LOG, 200),), total=200
+    ),
     m.TransitionsRequest(session=SESSION, log=LOG, first=7),
     m.TransitionsData(session=SESSION, log=LOG, first=7, checksum=3),
     m.StatusQuery(),
@@ -165,8 +169,10 @@ def test_the_longest_heartbeat_can_be_sent() -> None:
 
 
 def test_the_longest_log_digest_can_be_sent() -> None:
-    lengths = 64 * (m.LogLength(LOG, U64_MAX),)
-    assert encode(m.LogDigest(session=U64_MAX, run_id=bytes(8), rounds=64 * (ROUND,), lengths=lengths, total=U64_MAX))
+    lengths = 64 * (m.ExperienceLogLength(LOG, U64_MAX),)
+    assert encode(
+        m.ExperienceLogDigest(session=U64_MAX, run_id=bytes(8), rounds=64 * (ROUND,), lengths=lengths, total=U64_MAX)
+    )
 
 
 def test_a_message_that_is_too_long_is_not_sent() -> None:

@@ -1,4 +1,6 @@
-"""Nodes complete each other's logs, within limits that no peer can move. The tests call ``LogReplicator`` directly."""
+"""Nodes complete each other's logs, within limits that no peer can move. The tests call ``ExperienceReplicator``
+directly.
+"""
 
 from __future__ import annotations
 
@@ -9,19 +11,19 @@ import pytest
 
 from zpala.gossip import codec, experience_replication
 from zpala.gossip.events import SendReply, SendRequest, ToLearner, TransitionChunk, TransitionsArrived
-from zpala.gossip.experience_replication import DIGEST_INTERVAL_S, LOGS_MAX, LogReplicator
+from zpala.gossip.experience_replication import DIGEST_INTERVAL_S, LOGS_MAX, ExperienceReplicator
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.membership import Liveness, Member, Membership, NodeState
+from zpala.gossip.membership import Liveness, LocalNodeState, Member, Membership
 from zpala.gossip.messages import (
     COUNT_MAX,
     ENTRIES_SENT_MAX,
     STEPS_MAX,
-    LogDigest,
-    LogId,
-    LogLength,
+    BatchRoundEntry,
+    BatchRoundStatus,
+    ExperienceLogDigest,
+    ExperienceLogId,
+    ExperienceLogLength,
     ReportedState,
-    RoundEntry,
-    RoundStatus,
     TransitionsData,
     TransitionsRequest,
 )
@@ -32,7 +34,7 @@ from zpala.gossip.transition_store import TransitionStore
 
 HOSTS = parse_hosts("\n".join(f"n{rank} 10.0.0.{rank + 1}:5000" for rank in range(6)), "hosts.txt")
 OWN_NUMBER = 7
-OLD = LogId(5, 1)  # the log of a process that has ended
+OLD = ExperienceLogId(5, 1)  # the log of a process that has ended
 
 
 class Node:
@@ -50,15 +52,15 @@ class Node:
             member.session_out = 1
             member.liveness = Liveness.ALIVE
             member.reported_state = ReportedState(phase=Phase.RUNNING)
-        self.state = NodeState(
+        self.state = LocalNodeState(
             rank=rank, hosts=HOSTS, settings=settings, incarnation=1, members=members, rng=random.Random(0)
         )
         self.store = TransitionStore(2, held_steps)
-        self.logs = LogReplicator(self.state, self.store)
+        self.logs = ExperienceReplicator(self.state, self.store)
         for chunk in chunks:
             self.store.add(chunk)
         self._seen = self.store.lengths()
-        self.logs.on_round(RoundStatus(OWN_NUMBER))
+        self.logs.on_round(BatchRoundStatus(OWN_NUMBER))
         self.now = 0.0
         self.deliveries: list[list[TransitionChunk]] = []
 
@@ -86,9 +88,9 @@ class Node:
                 self._seen[log] = chunk.first + len(serials)
                 yield chunk
 
-    def hear(self, rank: int, lengths: Iterable[tuple[LogId, int]], total: int = 0) -> None:
-        entries = tuple(LogLength(*entry) for entry in lengths)
-        digest = LogDigest(session=1, run_id=b"", rounds=(), lengths=entries, total=total)
+    def hear(self, rank: int, lengths: Iterable[tuple[ExperienceLogId, int]], total: int = 0) -> None:
+        entries = tuple(ExperienceLogLength(*entry) for entry in lengths)
+        digest = ExperienceLogDigest(session=1, run_id=b"", rounds=(), lengths=entries, total=total)
         self.logs.on_digest(self.peer(rank), digest, self.now)
 
     def receive(self, rank: int, chunk: TransitionChunk, digest: int | None = None) -> None:
@@ -108,7 +110,7 @@ def talk(*nodes: Node, turns: int = 10, loses_digests: bool = False) -> None:
             for action in node.advance():
                 target = by_rank[action.rank if isinstance(action, SendRequest) else action.link[0]]
                 sender = target.peer(node.state.rank)
-                if isinstance(action.message, LogDigest) and not loses_digests:
+                if isinstance(action.message, ExperienceLogDigest) and not loses_digests:
                     target.logs.on_digest(sender, action.message, target.now)
                 elif isinstance(action.message, TransitionsRequest):
                     target.logs.on_request(sender, action.message)
@@ -123,7 +125,9 @@ def requests(sent: list[SendRequest | SendReply]) -> list[SendRequest]:
 
 
 def test_a_new_node_has_all_of_many_logs_in_its_first_delivery() -> None:
-    chunks = [TransitionChunk(LogId(0, number), 0, b"aabb") for number in range(10, 10 + 3 * ENTRIES_SENT_MAX)]
+    chunks = [
+        TransitionChunk(ExperienceLogId(0, number), 0, b"aabb") for number in range(10, 10 + 3 * ENTRIES_SENT_MAX)
+    ]
     old, new = Node(0, [1], chunks), Node(1, [0])
     talk(old, new, turns=3 * len(chunks))
     assert new.now > new.state.settings.exchange_timeout_s
@@ -133,10 +137,10 @@ def test_a_new_node_has_all_of_many_logs_in_its_first_delivery() -> None:
 def test_heartbeats_repeat_the_lengths_of_all_logs_in_turn() -> None:
     old, new = Node(0, [1]), Node(1, [0])
     talk(old, new)
-    chunks = [TransitionChunk(LogId(0, number), 0, b"aa") for number in range(10, 10 + 2 * ENTRIES_SENT_MAX)]
+    chunks = [TransitionChunk(ExperienceLogId(0, number), 0, b"aa") for number in range(10, 10 + 2 * ENTRIES_SENT_MAX)]
     for chunk in chunks:
         old.receive(1, chunk)
-    old.logs.on_round(RoundStatus(OWN_NUMBER))
+    old.logs.on_round(BatchRoundStatus(OWN_NUMBER))
     talk(old, new, loses_digests=True)
     assert new.delivered == []
     for _ in range(5):  # The fifth is needed because its own log takes a turn, too.
@@ -148,7 +152,7 @@ def test_heartbeats_repeat_the_lengths_of_all_logs_in_turn() -> None:
 def test_steps_from_its_own_disk_dont_end_the_catching_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(experience_replication, "PAYLOAD_BYTES", 4)
     chunk = TransitionChunk(OLD, 0, b"aabbccddee")
-    old, new = Node(0, [1], [chunk]), Node(1, [0], [TransitionChunk(LogId(1, 1), 0, bytes(100))])
+    old, new = Node(0, [1], [chunk]), Node(1, [0], [TransitionChunk(ExperienceLogId(1, 1), 0, bytes(100))])
     talk(old, new)
     assert new.deliveries[0] == [chunk]
 
@@ -156,7 +160,7 @@ def test_steps_from_its_own_disk_dont_end_the_catching_up(monkeypatch: pytest.Mo
 def test_a_gap_does_not_end_the_catching_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(experience_replication, "PAYLOAD_BYTES", 4)
     chunks = [TransitionChunk(OLD, 0, b"aa"), TransitionChunk(OLD, 2, b"ccddeeff")]
-    old, new = Node(0, [1], chunks), Node(1, [0], [TransitionChunk(LogId(1, 1), 0, bytes(100))])
+    old, new = Node(0, [1], chunks), Node(1, [0], [TransitionChunk(ExperienceLogId(1, 1), 0, bytes(100))])
     talk(old, new)
     assert new.deliveries[0] == chunks
 
@@ -188,7 +192,7 @@ def test_the_steps_on_both_sides_of_a_gap_are_passed_on() -> None:
 
 
 def test_beyond_the_memory_limit_the_steps_that_came_first_go() -> None:
-    second, third = LogId(5, 2), LogId(5, 3)
+    second, third = ExperienceLogId(5, 2), ExperienceLogId(5, 3)
     chunks = [TransitionChunk(OLD, 0, b"aabb"), TransitionChunk(second, 0, b"ccddee"), TransitionChunk(third, 0, b"ff")]
     old, new = Node(0, [1], chunks, held_steps=3), Node(1, [0])
     talk(old, new)
@@ -218,9 +222,9 @@ def test_the_centre_of_a_star_passes_digests_on_only_if_its_neighbours_have_dist
     assert 1 not in right.state.rounds
     right.logs.on_heartbeat(has_distant_nodes=True)
     talk(centre, left, right)
-    chunk = TransitionChunk(LogId(1, OWN_NUMBER), 0, b"aa")
+    chunk = TransitionChunk(ExperienceLogId(1, OWN_NUMBER), 0, b"aa")
     left.store.add(chunk)
-    left.logs.on_round(RoundStatus(OWN_NUMBER, learned=80))
+    left.logs.on_round(BatchRoundStatus(OWN_NUMBER, learned=80))
     talk(centre, left, right)
     assert right.state.rounds[1].round.learned == 80
     assert right.delivered == [chunk]
@@ -242,22 +246,24 @@ def test_damaged_steps_are_rejected_and_their_sender_is_not_asked(data: bytes, d
 
 
 def test_no_peer_writes_into_the_log_or_the_round_of_this_node() -> None:
-    own = LogId(0, OWN_NUMBER)
+    own = ExperienceLogId(0, OWN_NUMBER)
     node = Node(0, [1], [TransitionChunk(own, 0, b"aa")])
-    entries = tuple(RoundEntry(rank, COUNT_MAX, COUNT_MAX, RoundStatus(learned=5)) for rank in (0, len(HOSTS)))
-    digest = LogDigest(session=1, run_id=b"", rounds=entries, lengths=(LogLength(own, 9),), total=0)
+    entries = tuple(
+        BatchRoundEntry(rank, COUNT_MAX, COUNT_MAX, BatchRoundStatus(learned=5)) for rank in (0, len(HOSTS))
+    )
+    digest = ExperienceLogDigest(session=1, run_id=b"", rounds=entries, lengths=(ExperienceLogLength(own, 9),), total=0)
     node.logs.on_digest(node.peer(1), digest, node.now)
     assert requests(node.advance()) == []
     node.receive(1, TransitionChunk(own, 1, b"xx"))
     node.advance()
     assert node.deliveries == [[]]
-    assert [entry.round for entry in node.state.rounds.values()] == [RoundStatus(OWN_NUMBER)]
+    assert [entry.round for entry in node.state.rounds.values()] == [BatchRoundStatus(OWN_NUMBER)]
 
 
 @pytest.mark.slow
 def test_invented_logs_of_the_greatest_length_are_limited_and_fit_into_messages() -> None:
     node = Node(0, [1])
-    invented = [LogId(1, number) for number in range(5 * LOGS_MAX)]
+    invented = [ExperienceLogId(1, number) for number in range(5 * LOGS_MAX)]
     node.hear(1, [(log, COUNT_MAX) for log in invented])
     assert len(node.peer(1).ahead) == LOGS_MAX
     node.receive(1, TransitionChunk(invented[0], COUNT_MAX, b"aa"))
@@ -265,7 +271,7 @@ def test_invented_logs_of_the_greatest_length_are_limited_and_fit_into_messages(
         node.receive(1, TransitionChunk(log, STEPS_MAX - 1, b"aa"))
     assert sum("run.init_state" in str(action) for action in node.state.out.take()) == 1, "one warning"
     node.logs.on_request(node.peer(1), TransitionsRequest(session=1, log=invented[0], first=COUNT_MAX))
-    totals = {action.message.total for action in node.advance() if isinstance(action.message, LogDigest)}
+    totals = {action.message.total for action in node.advance() if isinstance(action.message, ExperienceLogDigest)}
     assert totals == {LOGS_MAX * STEPS_MAX}
 
 

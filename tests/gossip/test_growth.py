@@ -10,10 +10,10 @@ import pytest
 from tests.gossip.test_protocol import fatals, hello, make, of_type
 from tests.sim.cluster import VirtualCluster, full, ring
 from tests.sim.node import SimulatedNode
-from zpala.gossip.events import Connect, Disconnect, LogMessage, SendRequest
+from zpala.gossip.events import Connect, Disconnect, SendRequest, WriteLogLine
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import Hello, ProcessProgress, Reject, ReportedState, Welcome
-from zpala.gossip.phases import Phase, Trigger
+from zpala.gossip.phases import Phase, PhaseTrigger
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.topology import Topology
 
@@ -260,7 +260,7 @@ def test_two_lists_that_grew_differently_part_company() -> None:
     """Each has appended another node: the next HELLO shows it, and says both."""
     protocol = protocol_of(2)
     protocol.on_up(b"x", hello(config_fingerprint=config_fingerprint(hosts_of(2), full(2).digest())), 0.2)
-    protocol._node.fire(Trigger.RUN_STARTED, 0.3)
+    protocol._node.fire(PhaseTrigger.RUN_STARTED, 0.3)
     protocol.on_hosts(hosts_of(3), full(3), 0.4)
     strange = parse_hosts("n0 10.0.0.1:5000\nn1 10.0.0.2:5000\nq 10.0.0.3:5000", "x")
     actions = protocol.on_up(
@@ -269,14 +269,14 @@ def test_two_lists_that_grew_differently_part_company() -> None:
     (reject,) = of_type(actions, Reject)
     assert (reject.field, reject.mine, reject.yours) == ("hosts", hosts_of(3).agreed(3), strange.agreed(3))
     assert not next(iter(protocol._node.members)).established
-    assert any(isinstance(action, LogMessage) and "do not agree" in action.text for action in actions)
+    assert any(isinstance(action, WriteLogLine) and "do not agree" in action.text for action in actions)
 
 
 def test_two_graphs_are_compared_once_the_lists_are_equally_long() -> None:
     protocol = protocol_of(2)
     other = config_fingerprint(hosts_of(3), ring(3).digest() + "0")
     assert of_type(protocol.on_up(b"x", hello(config_fingerprint=other), 0.2), Welcome)
-    protocol._node.fire(Trigger.RUN_STARTED, 0.3)
+    protocol._node.fire(PhaseTrigger.RUN_STARTED, 0.3)
     asked = of_type(protocol.on_hosts(hosts_of(3), full(3), 0.4), Hello)
     assert all(message.config_fingerprint == config_fingerprint(hosts_of(3), full(3).digest()) for message in asked)
     (reject,) = of_type(protocol.on_up(b"x", hello(config_fingerprint=other), 0.5), Reject)

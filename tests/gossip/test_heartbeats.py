@@ -14,7 +14,7 @@ from zpala.gossip.events import INHERITED, RunStepCounts
 from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.heartbeats import ENV_STEPS_MAX, ProcessTable
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.membership import Membership, NodeState
+from zpala.gossip.membership import LocalNodeState, Membership
 from zpala.gossip.messages import AGE_UNKNOWN, ENTRIES_SENT_MAX, NO_EPISODES, ProcessEntry
 from zpala.gossip.phases import Phase
 from zpala.gossip.settings import GossipSettings
@@ -35,11 +35,11 @@ _entry = st.builds(
 RUNNING, LEAVING, WAITING = Phase.RUNNING, Phase.LEAVING, Phase.WAITING
 
 
-def node_state(rank: int = 0, run_id: bytes = RUN, incarnation: int = 1) -> NodeState:
+def node_state(rank: int = 0, run_id: bytes = RUN, incarnation: int = 1) -> LocalNodeState:
     hosts = parse_hosts("\n".join(f"10.0.0.{i + 1}:5000" for i in range(5)), "memory")
     rules = GossipSettings()
     members = Membership(rules)
-    return NodeState(
+    return LocalNodeState(
         rank=rank,
         hosts=hosts,
         settings=rules,
@@ -50,7 +50,7 @@ def node_state(rank: int = 0, run_id: bytes = RUN, incarnation: int = 1) -> Node
     )
 
 
-def table_of(node: NodeState, budget: int = 1000, resumed: RunStepCounts | None = None) -> ProcessTable:
+def table_of(node: LocalNodeState, budget: int = 1000, resumed: RunStepCounts | None = None) -> ProcessTable:
     return ProcessTable(node, FailureDetector(node.members, node.settings), budget, resumed)
 
 

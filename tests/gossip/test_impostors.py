@@ -8,7 +8,7 @@ import pytest
 
 from tests.gossip.test_protocol import ALONE, alone_with_a_session, fatals, hello, make, of_type
 from zpala.gossip.codec import encode
-from zpala.gossip.events import LogMessage, SendRequest, Terminate
+from zpala.gossip.events import SendRequest, Terminate, WriteLogLine
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import Heartbeat, Reject, StateRequest, Stop, UpMessage, Welcome
 from zpala.gossip.protocol import Protocol
@@ -33,7 +33,7 @@ def keyed(**options: Any) -> Protocol:
 
 
 def warnings(actions: list[Any]) -> list[str]:
-    return [action.text for action in actions if isinstance(action, LogMessage) and action.level == "warning"]
+    return [action.text for action in actions if isinstance(action, WriteLogLine) and action.level == "warning"]
 
 
 def test_the_holder_of_the_lines_key_is_admitted() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.sim.cluster import VirtualCluster
 from zpala.gossip import phases
 from zpala.gossip.events import StartTraining, ToLearner
-from zpala.gossip.phases import TRANSITIONS, Phase, Trigger
+from zpala.gossip.phases import TRANSITIONS, Phase, PhaseTrigger
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 
 
@@ -29,7 +29,7 @@ def test_the_code_fires_the_triggers_of_the_table_and_sets_the_phase_in_one_plac
     table = Path(phases.__file__)
     code = "".join(path.read_text(encoding="utf-8") for path in table.parent.glob("*.py") if path != table)
     listed = {trigger.name for transitions in TRANSITIONS.values() for trigger in transitions}
-    assert set(re.findall(r"Trigger\.(\w+)", code)) == listed == set(Trigger.__members__)
+    assert set(re.findall(r"Trigger\.(\w+)", code)) == listed == set(PhaseTrigger.__members__)
     assert re.findall(r"(?:node|self)\.phase = (\w+)", code) == ["TRANSITIONS"]
 
 

@@ -14,8 +14,7 @@ from tests.sim.cluster import NUMEL, VirtualCluster, full, schema_of
 from zpala.gossip.codec import encode
 from zpala.gossip.events import (
     ClusterView,
-    Fatal,
-    LogMessage,
+    ExitWithError,
     Payload,
     SendReply,
     SendRequest,
@@ -24,6 +23,7 @@ from zpala.gossip.events import (
     StateCaptured,
     Terminate,
     ToLearner,
+    WriteLogLine,
 )
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.membership import Member
@@ -47,7 +47,7 @@ from zpala.gossip.messages import (
     Welcome,
 )
 from zpala.gossip.partners import BURST_S, DEBT_S, OfferRateLimit
-from zpala.gossip.phases import Phase, Trigger
+from zpala.gossip.phases import Phase, PhaseTrigger
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.protocol_arguments import (
     BUFFERS_MIN,
@@ -121,8 +121,10 @@ def views(actions: list[Any]) -> list[ClusterView]:
     ]
 
 
-def fatals(actions: list[Any]) -> list[Fatal]:
-    return [action.event for action in actions if isinstance(action, ToLearner) and isinstance(action.event, Fatal)]
+def fatals(actions: list[Any]) -> list[ExitWithError]:
+    return [
+        action.event for action in actions if isinstance(action, ToLearner) and isinstance(action.event, ExitWithError)
+    ]
 
 
 # ---- HELLO -----------------------------------------------------------------------------------------------------------
@@ -150,14 +152,14 @@ def test_log_lines_about_unknown_fields_are_limited() -> None:
     """A stranger chooses how the fields of its configuration fingerprint are called."""
     protocol = make(2)
     protocol.on_up(b"x", hello(), 0.1)
-    protocol._node.fire(Trigger.RUN_STARTED, 0.1)
+    protocol._node.fire(PhaseTrigger.RUN_STARTED, 0.1)
     said = [
         [
             action
             for action in protocol.on_up(
                 b"y", hello(config_fingerprint={**CONFIG_FINGERPRINT, f"field {number}": "1"}), 0.2
             )
-            if isinstance(action, LogMessage)
+            if isinstance(action, WriteLogLine)
         ]
         for number in range(WARNINGS_MAX + 1)
     ]
@@ -255,7 +257,7 @@ def test_a_new_node_that_takes_the_line_of_a_running_one_stops_alone() -> None:
     (reject,) = of_type(make().on_up(b"x", hello(rank=0), 0.2), Reject)
     actions = running.on_down(1, reject, None, 0.6)
     assert not fatals(actions)
-    assert any(isinstance(action, LogMessage) and "give every node its own line" in action.text for action in actions)
+    assert any(isinstance(action, WriteLogLine) and "give every node its own line" in action.text for action in actions)
     assert fatals(make().on_down(1, reject, None, 0.6))
 
 
@@ -272,7 +274,7 @@ def test_an_answer_from_the_wrong_line_is_no_session() -> None:
     protocol = make()
     welcome = Welcome(session=5, node="n2", rank=2, incarnation=7, run_id=b"", reported_state=ALONE)
     actions = protocol.on_down(1, welcome, None, 0.1)
-    assert any(isinstance(action, LogMessage) and "answers as rank 2" in action.text for action in actions)
+    assert any(isinstance(action, WriteLogLine) and "answers as rank 2" in action.text for action in actions)
     assert not next(iter(protocol._node.members)).established
 
 
@@ -367,7 +369,7 @@ def test_a_bad_frame_is_counted_logged_sometimes_and_answered() -> None:
     rejects = of_type(actions, Reject)
     assert len(rejects) == 20
     assert protocol.metrics()["bad_frames"] == 20
-    assert sum(isinstance(action, LogMessage) for action in actions) == 2
+    assert sum(isinstance(action, WriteLogLine) for action in actions) == 2
     encode(rejects[0])
 
 
@@ -389,7 +391,7 @@ def warned_at(protocol: Protocol, start: float, seconds: int) -> list[float]:
         now
         for now in times
         for action in protocol.on_timer(now)
-        if isinstance(action, LogMessage) and "has not averaged" in action.text
+        if isinstance(action, WriteLogLine) and "has not averaged" in action.text
     ]
 
 
@@ -492,7 +494,7 @@ def test_the_steps_of_an_unfinished_rollout_are_shown_but_use_no_budget() -> Non
 def test_a_peer_leaves_once() -> None:
     protocol, _ = alone_with_a_session()
     actions = [action for _ in range(3) for action in protocol.on_down(1, Leave(session=5, reason="stop"), None, 0.7)]
-    assert [action.text for action in actions if isinstance(action, LogMessage)] == ["n1 has left the run"]
+    assert [action.text for action in actions if isinstance(action, WriteLogLine)] == ["n1 has left the run"]
 
 
 def test_counters_are_merged_by_maximum_and_end_the_run() -> None:
@@ -613,5 +615,5 @@ def test_a_peer_with_other_versions_is_welcome_with_one_warning() -> None:
     actions = [action for now in (0.1, 0.2) for action in protocol.on_up(b"x", hello(versions="gymnasium 0.1"), now)]
     assert len(of_type(actions, Welcome)) == 2
     assert [
-        action.level for action in actions if isinstance(action, LogMessage) and "gymnasium 0.1" in action.text
+        action.level for action in actions if isinstance(action, WriteLogLine) and "gymnasium 0.1" in action.text
     ] == ["warning"]

@@ -10,15 +10,15 @@ from typing import NamedTuple
 import pytest
 
 from zpala.gossip.events import TransitionChunk
-from zpala.gossip.messages import COUNT_MAX, STEPS_MAX, LogId
+from zpala.gossip.messages import COUNT_MAX, STEPS_MAX, ExperienceLogId
 from zpala.gossip.transition_store import INDEX_BYTES, TransitionStore
 
 STEP_BYTES = 3
-LOGS = [LogId(0, 1), LogId(0, 2), LogId(1, 1)]
+LOGS = [ExperienceLogId(0, 1), ExperienceLogId(0, 2), ExperienceLogId(1, 1)]
 
 
 class Entry(NamedTuple):
-    log: LogId
+    log: ExperienceLogId
     position: int
     data: bytes
 
@@ -29,9 +29,9 @@ class PlainStore:
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
         self.entries: list[Entry] = []
-        self.lengths: Counter[LogId] = Counter()
+        self.lengths: Counter[ExperienceLogId] = Counter()
 
-    def add(self, log: LogId, first: int, steps: list[bytes]) -> list[int]:
+    def add(self, log: ExperienceLogId, first: int, steps: list[bytes]) -> list[int]:
         count = len(self.entries)
         if self.lengths[log] < first + len(steps) <= STEPS_MAX:
             entries = [Entry(log, position, data) for position, data in enumerate(steps, first)]
@@ -39,7 +39,7 @@ class PlainStore:
             self.lengths[log] = first + len(steps)
         return list(range(count, len(self.entries)))
 
-    def read(self, log: LogId, first: int, bytes_max: int) -> tuple[TransitionChunk, list[int]]:
+    def read(self, log: ExperienceLogId, first: int, bytes_max: int) -> tuple[TransitionChunk, list[int]]:
         last = list(enumerate(self.entries))[-self.capacity :]
         held = {entry.position: serial for serial, entry in last if entry.log == log and entry.position >= first}
         first = min(held, default=max(first, self.lengths[log]))
@@ -82,7 +82,7 @@ def test_requests_and_rejected_chunks_leave_no_trace() -> None:
 def test_the_indices_take_no_more_than_their_share_of_memory(chunks_per_log: int) -> None:
     store = TransitionStore(1, 100_000)
     for number in range(1000):
-        log = LogId(0, number // chunks_per_log % 10)
+        log = ExperienceLogId(0, number // chunks_per_log % 10)
         store.add(TransitionChunk(log, store.length(log) + 1, bytes(1000)))
         arrays = [array for index in store._indices.values() for array in (index.positions, index.serials)]
         assert sum(map(sys.getsizeof, arrays)) <= INDEX_BYTES * store.capacity

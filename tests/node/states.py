@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from zpala.config.sections import Config
 from zpala.experience.strategies.strategy import Strategy
-from zpala.node.callbacks import Callbacks
+from zpala.node.callbacks import CallbackRunner
 from zpala.node.reporting.metrics import MetricsAggregator
-from zpala.node.state.env_wrapper_states import EnvironmentStates
+from zpala.node.state.env_wrapper_states import EnvWrapperStates
 from zpala.node.state.state_registry import SavedGossipState, training_state
 from zpala.rl.learning.algorithm import Algorithm
 
@@ -17,7 +17,7 @@ class State:
     def __init__(self, config: Config, algorithm: Algorithm, strategy: Strategy) -> None:
         self.strategy = strategy
         self.report = MetricsAggregator(strategy.progress, 1, 1.0, 0.0)
-        self.callbacks = Callbacks(config.run.callbacks)
-        self.simulators = EnvironmentStates(is_new=True)
+        self.callbacks = CallbackRunner(config.run.callbacks)
+        self.simulators = EnvWrapperStates(is_new=True)
         self.run = SavedGossipState(strategy.progress, self.callbacks)
         self.training = training_state(algorithm, strategy, self.report, self.callbacks, self.simulators, self.run)

@@ -15,7 +15,7 @@ from zpala.environments.wrapping.attribute_overrides import Arguments
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.events import ClusterView
 from zpala.gossip.messages import UNDECIDED, EnvArgsUpdate
-from zpala.node.callbacks import Callbacks, find_callback
+from zpala.node.callbacks import CallbackRunner, find_callback
 
 CODE = """
 import numpy as np
@@ -70,8 +70,8 @@ class Cluster:
         self.decision = EnvArgsUpdate(self.decision.number + 1, args)
 
 
-def connected(*calls: str, decides: bool = True) -> Callbacks:
-    callbacks = Callbacks(calls)
+def connected(*calls: str, decides: bool = True) -> CallbackRunner:
+    callbacks = CallbackRunner(calls)
     callbacks.connect(Cluster(decides=decides), lambda args: None)  # type: ignore[arg-type]
     callbacks.start()
     return callbacks
@@ -97,7 +97,7 @@ def test_a_peer_sets_attributes_only_in_a_node_with_callbacks(file: Path, has_ca
     applied: list[Arguments] = []
     cluster = Cluster(decides=False)
     cluster.decide('{"log_file": ["/etc/passwd", 1]}')
-    callbacks = Callbacks([f"{file}:Best"] if has_callback else [])
+    callbacks = CallbackRunner([f"{file}:Best"] if has_callback else [])
     callbacks.connect(cluster, applied.append)  # type: ignore[arg-type]
     callbacks.start()
     callbacks.resume_decision(cluster.decision)
@@ -106,7 +106,7 @@ def test_a_peer_sets_attributes_only_in_a_node_with_callbacks(file: Path, has_ca
 
 def test_each_gets_its_state_from_the_checkpoint(file: Path) -> None:
     calls = [f"{file}:Best(first={first})" for first in ("1.5", "-1e999")]
-    before, after = Callbacks(calls), Callbacks([f"{file}:Best"] * 3)
+    before, after = CallbackRunner(calls), CallbackRunner([f"{file}:Best"] * 3)
     before.keep_state()
     after.load_state(json.loads(json.dumps(before.state, allow_nan=False)))
     assert [callback.best for callback, _ in after._callbacks] == [1.5, -np.inf, -np.inf]  # type: ignore[attr-defined]
@@ -187,7 +187,7 @@ def test_every_call_sets_its_attributes_and_no_others_on_all_nodes() -> None:
 )
 def test_mistakes_are_found_before_the_run(file: Path, call: str, reason: str) -> None:
     with pytest.raises(ConfigError, match=reason):
-        Callbacks([f"{file}:{call}"])
+        CallbackRunner([f"{file}:{call}"])
 
 
 def test_a_missing_file_is_named() -> None:

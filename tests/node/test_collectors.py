@@ -19,14 +19,14 @@ from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.environments.adapters.instance_identity import Instance
-from zpala.environments.stepping.pool import Pool, PoolOptions
+from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.environments.wrapping.attribute_overrides import AttributeOverride
 from zpala.experience.log import ExperienceLog
 from zpala.experience.strategies import strategy
 from zpala.experience.strategies.pending_steps import ALL_SLOTS
 from zpala.experience.transition_records import NEXT, SLOT, STEP
 from zpala.gossip.events import ApplyAveragingDelta, ClusterView, TransitionChunk
-from zpala.gossip.messages import LogId, RoundStatus
+from zpala.gossip.messages import BatchRoundStatus, ExperienceLogId
 from zpala.node.loop import collectors
 from zpala.node.loop.collectors import AsyncCollector, HybridCollector, LockStepCollector
 from zpala.node.loop.updates import Updater
@@ -104,7 +104,7 @@ class Idle:
 
     def average(self) -> None: ...
     def listen(self, wait_s: float) -> None: ...
-    def offer(self, own_round: RoundStatus) -> None: ...
+    def offer(self, own_round: BatchRoundStatus) -> None: ...
     def catch_up(self) -> None: ...
     def copy_leader(self) -> None: ...
     def keep_state(self) -> None: ...
@@ -114,7 +114,7 @@ class Idle:
 class Node:
     """Collects rollouts, and doesn't learn from them."""
 
-    pool: Pool
+    pool: EnvironmentPool
 
     def __init__(self, config: Config, algorithm: Algorithm, log: ExperienceLog) -> None:
         self.algorithm = algorithm
@@ -123,7 +123,7 @@ class Node:
         updates = Updater(algorithm, MetricsAggregator(log.strategy.progress, 1, 1.0, 0.0), Path("faults"))
         self.collector = build_collector(config, updates, log)
 
-    def attach(self, pool: Pool) -> None:
+    def attach(self, pool: EnvironmentPool) -> None:
         self.pool = pool
         self.collector.attach(pool)
 
@@ -402,7 +402,7 @@ def test_the_buffer_of_large_images_gets_the_steps_of_a_loaded_model_once(monkey
     log, algorithm = node.log, node.algorithm
     assert isinstance(algorithm, DQN)
     assert log.replay is None
-    peer = LogId(1, 1)
+    peer = ExperienceLogId(1, 1)
     steps = np.zeros(40, log.format.dtype)
     steps[STEP] = np.arange(40)
     steps["observations"] = [observation_at(9, step) for step in range(40)]

@@ -5,13 +5,13 @@ from __future__ import annotations
 import random
 
 from zpala.environments.stepping.episodes import Episode
-from zpala.node.loop.episode_order import HELD_MAX, EpisodeOrder
+from zpala.node.loop.episode_order import HELD_MAX, EpisodeReorderBuffer
 
 
 def test_short_successes_do_not_raise_the_success_rate() -> None:
     """Of the episodes of 64 environments, 80 % succeed after 10 steps, and the others fail after 300."""
     rng = random.Random(0)
-    order = EpisodeOrder(64)
+    order = EpisodeReorderBuffer(64)
     ends_at: dict[int, int] = {}
     begun: list[Episode] = []
     running: dict[int, Episode] = {}
@@ -34,11 +34,11 @@ def test_short_successes_do_not_raise_the_success_rate() -> None:
 
 def test_a_single_environment_waits_for_nothing() -> None:
     episode = Episode(0, 1.0, 1)
-    assert EpisodeOrder(1).step([episode]) == [episode]
+    assert EpisodeReorderBuffer(1).step([episode]) == [episode]
 
 
 def test_an_endless_episode_holds_back_a_limited_number_of_others() -> None:
-    order = EpisodeOrder(2)
+    order = EpisodeReorderBuffer(2)
     released = 0
     for steps in range(1, 1000):
         released += len(order.step([Episode(1, 0.0, 1)]))

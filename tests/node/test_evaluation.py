@@ -21,7 +21,7 @@ from tests.waiting import LIMIT_S, wait_until
 from zpala.config.precedence import load_config
 from zpala.node.reporting import evaluation
 from zpala.node.reporting.evaluation import Evaluator
-from zpala.results.evaluate import Evaluation, PlayOptions, Score
+from zpala.results.evaluate import Evaluation, EvaluationOptions, Score
 from zpala.runs.checkpoints import (
     CheckpointContent,
     CheckpointFolder,
@@ -34,7 +34,7 @@ from zpala.runs.manifest import make_manifest
 from zpala.system.child_process import start_fork_server
 
 
-def play(node: Connection, path: Path, players: str, options: PlayOptions, overrides: dict[str, Any]) -> None:
+def play(node: Connection, path: Path, players: str, options: EvaluationOptions, overrides: dict[str, Any]) -> None:
     """Replaces the child's work. The model's only parameter is its return; -1 fails, -2 hangs, and -3 is slow."""
     value = float(load_file(path / "model.safetensors")["w"][0])
     if players == "controller":

@@ -19,12 +19,12 @@ from tests.environments.pools import environment_spec
 from tests.rl.rollouts import spec as spec_with
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
-from zpala.experience.files import CHUNK_BYTES, LogFileHeader, LogWriter, fields_of
+from zpala.experience.files import CHUNK_BYTES, LogFileHeader, LogFileWriter, fields_of
 from zpala.experience.log import ExperienceLog
 from zpala.experience.strategies.pending_steps import ALL_SLOTS
 from zpala.experience.transition_records import SLOT, STEP, VERSION, StepFormat
 from zpala.gossip.events import TransitionChunk
-from zpala.gossip.messages import LogId
+from zpala.gossip.messages import ExperienceLogId
 from zpala.gossip.transition_store import TransitionStore
 from zpala.node.setup.build import NODE_BYTES, check_memory, create_algorithm
 from zpala.node.setup.experience_log import open_log, read_earlier_steps, restore_steps
@@ -190,12 +190,12 @@ def test_resuming_a_full_log_needs_little_more_memory_than_was_checked(
     steps = np.zeros(int(1.3 * capacity), StepFormat(spec, {}).dtype)
     steps[VERSION] = np.arange(len(steps))
     steps[STEP], steps[SLOT] = np.divmod(steps[VERSION], 8)
-    logs = [LogId(rank, 1 + rank) for rank in range(nodes)]
+    logs = [ExperienceLogId(rank, 1 + rank) for rank in range(nodes)]
     for log_id in logs:
         node = tmp_path / f"n{log_id.rank}"
         node.mkdir()
         with closing(
-            LogWriter(node, LogFileHeader(log=log_id, task="", fields=fields_of(steps.dtype)), 10**9)
+            LogFileWriter(node, LogFileHeader(log=log_id, task="", fields=fields_of(steps.dtype)), 10**9)
         ) as writer:
             writer.append(TransitionChunk(log_id, 0, steps.tobytes()))
             writer.flush()

@@ -26,11 +26,11 @@ from zpala.errors import Interrupted
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.node.loop.learner import Learner
-from zpala.node.loop.peer_link import PeerLink
+from zpala.node.loop.peer_link import NodeGossipLink
 from zpala.node.loop.updates import Updater, _save_batch
 from zpala.node.setup.build import build_collector, create_algorithm
 from zpala.node.setup.experience_log import open_log
-from zpala.node.state.averaged_model import NodeModel
+from zpala.node.state.averaged_model import NodeAveragedModel
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import environment_seeds
 from zpala.system.threads import ThreadSupervisor
@@ -98,7 +98,7 @@ class Node:
             ClusterSpec(self.hosts, load_topology("full", len(self.hosts)), self.config.gossip, config_fingerprint={}),
             StopConditions(self.config.run.total_env_steps),
             PriorTraining(),
-            NodeModel(state.training),
+            NodeAveragedModel(state.training),
             ProcessHooks(supervisor, interrupted),
         )
 
@@ -106,7 +106,7 @@ class Node:
             if self.enough(self):
                 self.over[self.rank].set()
 
-        learner = Learner(PeerLink(connection, log, updates), collector, updates, report_work)
+        learner = Learner(NodeGossipLink(connection, log, updates), collector, updates, report_work)
         try:
             with connection as self.port:
                 self.port.join()

@@ -7,14 +7,14 @@ import pytest
 import torch
 
 from tests.rl.rollouts import spec
-from zpala.node.reporting.outliers import OutlierDetector
+from zpala.node.reporting.outliers import RewardLossOutlierCheck
 from zpala.rl.rollout import Rollout
 
 ROWS = 16
 
 
 def warnings_of(rewards: np.ndarray, losses: np.ndarray, caplog: pytest.LogCaptureFixture) -> list[str]:
-    outliers = OutlierDetector(clips_rewards=False)
+    outliers = RewardLossOutlierCheck(clips_rewards=False)
     rollout = Rollout(spec(), ROWS, 2)
     rollout.valid[:, 0] = True
     rollout.raw_rewards[:, 1] = 1e30

@@ -23,8 +23,8 @@ from zpala.node.setup.resume import Invocation, choose_run, resumed_launch, star
 from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder
 from zpala.runs.directory import (
     UNFETCHED,
-    Launcher,
     LaunchInfo,
+    LaunchMethod,
     ResumeMode,
     create_node_directory,
     lock,
@@ -56,7 +56,7 @@ def command(node: str | None = "n0", hosts: str = HOSTS, code: str = "first", **
 def launch_command(nodes: int = 2, **settings: object) -> Invocation:
     addresses = "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in enumerate(free_ports(nodes)))
     return replace(
-        command(None, addresses, "first", **settings), facts=LaunchInfo(launcher=Launcher.LOCAL, nodes=nodes)
+        command(None, addresses, "first", **settings), facts=LaunchInfo(launcher=LaunchMethod.LOCAL, nodes=nodes)
     )
 
 
@@ -257,16 +257,16 @@ def test_the_launcher_is_a_fact_of_the_run_and_not_of_its_hosts_file() -> None:
     launched = start_run(launch_command())
     hosts = (launched / "hosts.txt").read_text()
     by_hand = start_run(command(hosts=hosts))
-    reserve_run(by_hand, hosts, LaunchInfo(launcher=Launcher.SSH))
-    assert read_facts(by_hand).launcher is Launcher.MANUAL
+    reserve_run(by_hand, hosts, LaunchInfo(launcher=LaunchMethod.SSH))
+    assert read_facts(by_hand).launcher is LaunchMethod.MANUAL
     create_node_directory(launched, "n2", config_toml="", hosts_text=f"{hosts}n2 a:1\n", resume=True)
-    assert read_facts(launched).launcher is Launcher.LOCAL
+    assert read_facts(launched).launcher is LaunchMethod.LOCAL
     create_node_directory(launched, "n0", config_toml="", hosts_text=HOSTS, resume=True)
-    assert read_facts(launched).launcher is Launcher.MANUAL
+    assert read_facts(launched).launcher is LaunchMethod.MANUAL
 
 
 def test_a_launch_on_other_machines_returns_to_a_finished_run_until_it_has_all_files() -> None:
-    remote = replace(command(None), facts=LaunchInfo(launcher=Launcher.SSH))
+    remote = replace(command(None), facts=LaunchInfo(launcher=LaunchMethod.SSH))
     run = start_run(remote, "budget")
     add_revision(run, remote.manifest)
     (run / UNFETCHED).touch()

@@ -25,7 +25,7 @@ from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.experience_log import open_log
-from zpala.node.state.averaged_model import NodeModel
+from zpala.node.state.averaged_model import NodeAveragedModel
 from zpala.node.state.init_from import weights
 from zpala.node.state.restore import restore
 from zpala.node.state.saver import content_of
@@ -59,7 +59,7 @@ class Node:
         self.target = algorithm._target.vector
         self.state = State(config, algorithm, open_log(config, spec, algorithm, slots=1).strategy)
         self.state.simulators.pool = self.pool
-        self.model = NodeModel(self.state.training)
+        self.model = NodeAveragedModel(self.state.training)
 
     def statistics(self, attribute: str) -> Any:
         return next(entries[0] for name, entries in self.pool.states()[0].items() if name.endswith(attribute))

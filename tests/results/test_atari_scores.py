@@ -17,7 +17,7 @@ from zpala.environments.settings import EnvironmentConfig
 from zpala.errors import RunDirectoryError
 from zpala.results.atari_scores import ATARI_5, game_name, human_normalized, summarise
 from zpala.results.curves import read_runs
-from zpala.results.evaluate import PlayOptions, evaluate_runs
+from zpala.results.evaluate import EvaluationOptions, evaluate_runs
 from zpala.results.multi_game_eval import evaluate_games
 from zpala.results.plot import plot_runs
 
@@ -35,10 +35,10 @@ def test_an_evaluation_shows_it_only_for_the_mode_that_the_human_has_played(tmp_
     """Nobody scores within five steps of Pong. Random play has -20.7 there, and the human 14.6."""
     run = untrained(tmp_path, "ALE/Pong-v5")
     short = {"environment.max_episode_steps": 5}
-    evaluation = evaluate_runs([run], PlayOptions(1), overrides=short)
+    evaluation = evaluate_runs([run], EvaluationOptions(1), overrides=short)
     assert evaluation.scores[0].human_normalized == pytest.approx(20.7 / (20.7 + 14.6))
     assert "58.6%" in evaluation.table()
-    other_mode = evaluate_runs([run], PlayOptions(1), overrides={**short, "environment.args.mode": 1})
+    other_mode = evaluate_runs([run], EvaluationOptions(1), overrides={**short, "environment.args.mode": 1})
     assert "human" not in other_mode.table()
     assert (
         "sticky actions (0.25), mode=1, max_episode_steps=5; trained with sticky actions (0.25)" in other_mode.table()
@@ -47,7 +47,7 @@ def test_an_evaluation_shows_it_only_for_the_mode_that_the_human_has_played(tmp_
 
 def test_the_result_says_that_the_agent_was_stuck(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(atari, "STUCK_FRAMES", 20)
-    assert "stuck" in evaluate_runs([untrained(tmp_path, "ALE/Pong-v5")], PlayOptions(1)).warning
+    assert "stuck" in evaluate_runs([untrained(tmp_path, "ALE/Pong-v5")], EvaluationOptions(1)).warning
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,7 @@ def test_eval_summarises_each_protocol_and_names_what_differs(tmp_path: Path) ->
         saved(tmp_path / "freeway", "FreewayNoFrameskip-v4", seed=1),
     ]
     (tmp_path / "empty/nodes/n0").mkdir(parents=True)
-    result = evaluate_games([*runs, tmp_path / "empty"], PlayOptions(1))
+    result = evaluate_games([*runs, tmp_path / "empty"], EvaluationOptions(1))
     document = json.loads(result.json())
     scores = {"boxing": -0.1 / 12, "pong": 20.7 / 35.3}
     assert document["summaries"] == [
@@ -144,4 +144,4 @@ def test_eval_summarises_each_protocol_and_names_what_differs(tmp_path: Path) ->
 
     other_protocol = saved(tmp_path / "pong3", "PongNoFrameskip-v4", seed=3)
     with pytest.raises(RunDirectoryError, match=r"environment\.id"):
-        evaluate_games([*runs, other_protocol], PlayOptions(1))
+        evaluate_games([*runs, other_protocol], EvaluationOptions(1))

@@ -18,7 +18,7 @@ from tests.results.test_evaluate import parameters_of, save
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.results.comparison import compare, t_quantile
-from zpala.results.evaluate import PlayOptions, evaluate_runs
+from zpala.results.evaluate import EvaluationOptions, evaluate_runs
 from zpala.runs.model_ranking import Outcome
 
 TANK = "tests.environments.tank"
@@ -122,7 +122,9 @@ def test_a_noisy_controller_differs_from_itself_in_a_twentieth_of_the_trials(tmp
     """Of 600 trials, 30 +- 5.3 are expected. With several seeds, the interval errs on the safe side."""
     run = untrained(tmp_path, "shaky")
     short = {"environment.max_episode_steps": 2}
-    evaluations = [evaluate_runs([run], PlayOptions(3_000), players="controller", overrides=short) for _ in range(4)]
+    evaluations = [
+        evaluate_runs([run], EvaluationOptions(3_000), players="controller", overrides=short) for _ in range(4)
+    ]
     plays = [evaluation.scores[0].outcomes for evaluation in evaluations]
 
     def false_verdicts(seeds: int) -> int:

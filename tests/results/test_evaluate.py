@@ -31,7 +31,7 @@ from zpala.environments.stepping.preflight import find_format
 from zpala.errors import ConfigError, EnvironmentFailed, RunDirectoryError
 from zpala.node.state.init_from import weights
 from zpala.results import evaluate
-from zpala.results.evaluate import MEAN, EvaluatedAgent, Evaluation, PlayOptions, evaluate_runs
+from zpala.results.evaluate import MEAN, EvaluatedAgent, Evaluation, EvaluationOptions, evaluate_runs
 from zpala.rl.models.networks import build_network
 from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder, load_checkpoint
@@ -85,11 +85,11 @@ def spec_of(config: Config) -> EnvironmentSpec:
 
 
 def play(config: Config, parameters: dict[str, NDArray[np.float32]], **options: Any) -> list[Episode]:
-    return evaluate.play(config, EvaluatedAgent("n0", parameters), PlayOptions(**options)).episodes
+    return evaluate.play(config, EvaluatedAgent("n0", parameters), EvaluationOptions(**options)).episodes
 
 
 def evaluated(runs: list[Path], episodes: int, seed: int = 0, **selection: Any) -> Evaluation:
-    return evaluate_runs(runs, PlayOptions(episodes, seed=seed), **selection)
+    return evaluate_runs(runs, EvaluationOptions(episodes, seed=seed), **selection)
 
 
 def parameters_of(config: Config, seed: int) -> dict[str, NDArray[np.float32]]:
@@ -381,7 +381,7 @@ def with_time_limit() -> gymnasium.Env[Any, Any]:
 def test_an_episode_with_a_time_limit_in_a_wrapper_is_not_cut_off_and_shows_progress() -> None:
     config = configure(f"{__name__}:with_time_limit")
     seen: set[int] = set()
-    options = PlayOptions(1, watch=lambda played: seen.add(played.env_steps))
+    options = EvaluationOptions(1, watch=lambda played: seen.add(played.env_steps))
     played = evaluate.play(config, EvaluatedAgent("n0", parameters_of(config, 0)), options, limit=10)
     assert (played.episodes[0].length, played.cut_off) == (30, 0)
     assert seen == set(range(30))

@@ -25,7 +25,7 @@ from zpala.config.precedence import load_config
 from zpala.experience.files import LogFileHeader, fields_of, read_files
 from zpala.experience.strategies.pending_steps import ALL_SLOTS
 from zpala.experience.transition_records import EPISODE, SLOT, STEP
-from zpala.gossip.messages import LogId
+from zpala.gossip.messages import ExperienceLogId
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.experience_log import open_log, read_earlier_steps, restore_steps
 from zpala.node.setup.sharing_strategy import why_no_log
@@ -271,7 +271,7 @@ def test_a_million_steps_are_read_within_seconds(tmp_path: Path, frame_steps: in
     steps = np.zeros(count, log.format.dtype)
     rows, steps[SLOT] = np.divmod(np.arange(count), 8)
     steps[EPISODE], steps[STEP] = np.divmod(rows, 1000)
-    earlier = LogId(0, 1)
+    earlier = ExperienceLogId(0, 1)
     header = LogFileHeader(log=earlier, task="", fields=fields_of(steps.dtype), units=units_of(environment))
     (node / "steps").mkdir(parents=True)
     for first in range(0, count, count // 8):

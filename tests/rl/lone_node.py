@@ -8,7 +8,7 @@ from typing import cast
 import torch
 
 from zpala.config.sections import Config
-from zpala.environments.stepping.pool import Pool
+from zpala.environments.stepping.pool import EnvironmentPool
 from zpala.experience.strategies.strategy import GossipLink
 from zpala.node.loop.collectors import LockStepCollector
 from zpala.node.loop.updates import Updater
@@ -22,7 +22,7 @@ from zpala.rl.rollout import Rollout
 class LoneNode:
     """Collects in lock step through a log, which fills the replay buffer if the algorithm reads it from there."""
 
-    def __init__(self, config: Config, pool: Pool) -> None:
+    def __init__(self, config: Config, pool: EnvironmentPool) -> None:
         self.spec = pool.format.spec
         self.algorithm = create_algorithm(config, self.spec, 0, torch.device("cpu"))
         log = open_log(config, self.spec, self.algorithm, slots=pool.num_envs)

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from tests.environments.pools import started_vector
 from tests.rl.rollouts import spec
 from tests.rl.scripted import Game
-from zpala.environments.stepping.pool import Pool
+from zpala.environments.stepping.pool import EnvironmentPool
 from zpala.rl.spec import EnvironmentSpec
 
 
@@ -90,7 +90,7 @@ class RecordedEnv(gymnasium.Env[NDArray[Any], np.int64]):
 
 def recorded(
     scripts: Sequence[Sequence[Game]], mode: AutoresetMode, size: int = 0, noise_only: bool = False
-) -> tuple[Pool, list[list[Told]]]:
+) -> tuple[EnvironmentPool, list[list[Told]]]:
     """One environment for each script, and where they write."""
     envs = [RecordedEnv(number, games, size, noise_only) for number, games in enumerate(scripts)]
     left = list(reversed(envs))

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from zpala.environments.stepping.pool import Pool
+from zpala.environments.stepping.pool import EnvironmentPool
 from zpala.node.state.training_state import LoadScope, TrainingState
 from zpala.rl.action_spaces import Discrete
 from zpala.rl.learning.algorithm import Algorithm, Context, learn_from, reseed
@@ -87,14 +87,16 @@ def act_everywhere(agent: Algorithm, rollout: Rollout, progress: float = 0.0, gr
         _act(agent, rollout, t, groups)
 
 
-def first_rollout(agent: Algorithm, environments: Pool, steps: int) -> Rollout:
+def first_rollout(agent: Algorithm, environments: EnvironmentPool, steps: int) -> Rollout:
     """Returns an empty rollout that begins with the pool's observations."""
     rollout = Rollout(environments.format.spec, steps, environments.num_envs, extra=agent.per_step())
     rollout.observation(0, 0, rollout.num_envs)[...] = environments.row.next_observation
     return rollout
 
 
-def play(agent: Algorithm, environments: Pool, rollout: Rollout, progress: float = 0.0, groups: int = 1) -> list[float]:
+def play(
+    agent: Algorithm, environments: EnvironmentPool, rollout: Rollout, progress: float = 0.0, groups: int = 1
+) -> list[float]:
     """Fills ``rollout`` with the agent's steps, and returns the returns of the episodes that have ended."""
     returns = []
     agent.begin(rollout, progress)
@@ -105,7 +107,7 @@ def play(agent: Algorithm, environments: Pool, rollout: Rollout, progress: float
     return returns
 
 
-def train(agent: Algorithm, environments: Pool, updates: int, lr: float, steps: int = 8) -> list[float]:
+def train(agent: Algorithm, environments: EnvironmentPool, updates: int, lr: float, steps: int = 8) -> list[float]:
     """Plays and learns, and returns the returns of all episodes."""
     rollout = first_rollout(agent, environments, steps)
     returns = []

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
-from zpala.runs.log_file import LogFile, LogLine
-from zpala.runs.log_tailing import NodeFollower
+from zpala.runs.log_file import LogFileHandler, LogLine
+from zpala.runs.log_tailing import NodeLogTailer
 
 
 def append(path: Path, text: str) -> None:
@@ -17,7 +17,7 @@ def append(path: Path, text: str) -> None:
 def test_each_new_row_is_returned_once_when_it_is_complete(tmp_path: Path) -> None:
     metrics = tmp_path / "metrics.jsonl"
     append(metrics, '{"env_steps": 1}\n{"env_st')  # of an earlier process, which was killed
-    follower = NodeFollower(tmp_path)
+    follower = NodeLogTailer(tmp_path)
     append(metrics, '{"env_steps": 2}\n{"env_steps"')
     assert follower.take_rows() == [{"env_steps": 2}]
     append(metrics, ": 3}\n")
@@ -26,9 +26,9 @@ def test_each_new_row_is_returned_once_when_it_is_complete(tmp_path: Path) -> No
 
 
 def test_all_lines_of_a_message_have_its_level(tmp_path: Path) -> None:
-    follower = NodeFollower(tmp_path)
+    follower = NodeLogTailer(tmp_path)
     assert follower.take_log_lines() == []
-    handler = LogFile(tmp_path / "log.txt")
+    handler = LogFileHandler(tmp_path / "log.txt")
     for level, text in (("ERROR", "[1] failed\n  here"), ("INFO", "two\nlines")):
         handler.handle(logging.makeLogRecord({"levelname": level, "threadName": "actor 0", "msg": text}))
     handler.close()

@@ -16,8 +16,8 @@ from zpala.gossip.events import (
     ApplyAveragingDelta,
     CaptureState,
     ClusterView,
-    Drained,
-    Fatal,
+    ExitWithError,
+    LeftRun,
     LoadPeerState,
     SnapshotBufferLent,
     SnapshotPublished,
@@ -108,7 +108,7 @@ class Learner:
             self.view = event
             self.staleness_limit.set_eligible(event.eligible)
             self.look_soon()
-        elif isinstance(event, Drained | Fatal):
+        elif isinstance(event, LeftRun | ExitWithError):
             self.state = "drained"
             node.ended(event)
 

@@ -15,14 +15,14 @@ from zpala.gossip.events import (
     Action,
     Connect,
     Disconnect,
-    Drained,
-    Fatal,
-    LogMessage,
+    ExitWithError,
+    LeftRun,
     Payload,
     SendReply,
     SendRequest,
     SnapshotPublished,
     ToLearner,
+    WriteLogLine,
 )
 from zpala.gossip.exchange import Exchange
 from zpala.gossip.membership import Member
@@ -52,8 +52,8 @@ class SimulatedNode:
         self.crashes = 0
         self.metrics: tuple[MetricMean, ...] = ()
         self.drained: str | None = None
-        self.fatal: Fatal | None = None
-        self.logs: list[LogMessage] = []
+        self.fatal: ExitWithError | None = None
+        self.logs: list[WriteLogLine] = []
         self.dealers: dict[int, Connection] = {}
         self.timer_at = math.inf
         self.started = False  # its ROUTER is bound
@@ -127,8 +127,8 @@ class SimulatedNode:
         self.learns = True
         self.cluster.ledger.moved(self.learner.vector.astype(np.float64))
 
-    def ended(self, event: Drained | Fatal) -> None:
-        if isinstance(event, Fatal):
+    def ended(self, event: LeftRun | ExitWithError) -> None:
+        if isinstance(event, ExitWithError):
             self.fatal = event
         else:
             self.drained = event.reason
@@ -152,7 +152,7 @@ class SimulatedNode:
                 network.dial(self, action.rank)
             elif isinstance(action, Disconnect):
                 network.hangup(self, action.rank)
-            elif isinstance(action, LogMessage):
+            elif isinstance(action, WriteLogLine):
                 self.logs.append(action)
         due = self.protocol.deadline()
         if due < self.timer_at and clock.now < self.timer_at:

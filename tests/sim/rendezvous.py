@@ -32,7 +32,7 @@ from zpala.errors import ExitCode
 from zpala.gossip.hosts import Host
 from zpala.gossip.settings import DRAIN_S
 from zpala.node.setup.rendezvous_client import POLL_S
-from zpala.runs.directory import Launcher, LaunchInfo
+from zpala.runs.directory import LaunchInfo, LaunchMethod
 from zpala.runs.rendezvous import BEAT_S
 
 FAULTS = ("kill", "preemption", "lost machine", "frozen machine")
@@ -74,7 +74,7 @@ class World:
         settings = {"run.total_env_steps": self.budget, "gossip.topology": topology, "gossip.dead_s": dead_s}
         self.config = load_config(None, settings)
         is_launched = rng.random() < 0.5
-        launcher = Launcher.SLURM if is_launched else Launcher.DIRECTORY
+        launcher = LaunchMethod.SLURM if is_launched else LaunchMethod.DIRECTORY
         self.facts = LaunchInfo(launcher=launcher, id=rng.randbytes(8).hex(), nodes=self.size if is_launched else 0)
         self._cache_s = rng.choice((0.0, 5.0, 30.0, 60.0))  # the longest delay of a file
         self._firewall_share = rng.choice((0.0, 0.0, 0.3))

@@ -107,7 +107,7 @@ class KeyedProxy:
                     self._links.pop(rank, None)
                 case events.ToLearner(event):
                     self._clock.later(0.0, self._process.receive, self._process, event)
-                case events.LogMessage(_, text):
+                case events.WriteLogLine(_, text):
                     self._process.log(text)
         if (due := max(self.protocol.deadline(), now + LATENCY_S)) < self._timer_at:
             self._timer_at = due
@@ -304,9 +304,9 @@ class Process:
                 self._view = event
             case events.RunStepCounts():
                 self._run_counts = event
-            case events.Drained():
+            case events.LeftRun():
                 self._leave()
-            case events.Fatal():
+            case events.ExitWithError():
                 self.log(event.text)
                 self._exit_code = event.exit_code
                 self._leave()

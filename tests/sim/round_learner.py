@@ -21,7 +21,7 @@ from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.pending_steps import Batch, EncodedTransition
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
-from zpala.experience.strategies.strategy import GossipLink, RoundSettings, Strategy
+from zpala.experience.strategies.strategy import BatchingSettings, GossipLink, Strategy
 from zpala.gossip.events import (
     ApplyAveragingDelta,
     ClusterView,
@@ -31,7 +31,7 @@ from zpala.gossip.events import (
     TransitionsArrived,
 )
 from zpala.gossip.experience_replication import PAYLOAD_BYTES
-from zpala.gossip.messages import LogId, RoundStatus
+from zpala.gossip.messages import BatchRoundStatus, ExperienceLogId
 from zpala.gossip.snapshots import Vector
 from zpala.gossip.transition_store import TransitionStore
 
@@ -58,8 +58,8 @@ class Training:
     has_shared_disk: bool = False
     is_crowded: bool = False  # whether there are more simulators than the run file has, and their fragments are short
 
-    def round_settings(self, wait_s: float) -> RoundSettings:
-        return RoundSettings(
+    def round_settings(self, wait_s: float) -> BatchingSettings:
+        return BatchingSettings(
             num_steps=STEPS_PER_PERIOD,
             slots=min(self.slots) if self.is_crowded else sum(self.slots),
             shortest=STEPS_PER_PERIOD if self.is_crowded else 2,
@@ -77,7 +77,7 @@ class Checkpoint(NamedTuple):
 
 @dataclass(slots=True)
 class Disk:
-    logs: dict[LogId, bytes] = field(default_factory=dict)
+    logs: dict[ExperienceLogId, bytes] = field(default_factory=dict)
     checkpoint: Checkpoint | None = None  # the one with the highest version
 
 
@@ -121,7 +121,7 @@ class RoundLearner(Learner):
     def _build_strategy(self) -> Strategy:
         node, training = self.node, self.training
         round_settings = training.round_settings(node.cluster.settings.exchange_timeout_s)
-        log = LogId(*node.process)
+        log = ExperienceLogId(*node.process)
         slots = training.slots[node.rank]
         progress = ProgressCounters(node.cluster.budget)
         if training.shares_steps:
@@ -262,7 +262,7 @@ class RoundLearner(Learner):
             self.learns = not self.strategy.follows or self.state == "finished"
             super().publish(waiting)
 
-    def read_store(self, log: LogId) -> None:
+    def read_store(self, log: ExperienceLogId) -> None:
         """Gives the ledger and the strategy the steps of ``log`` that they haven't seen."""
         while (seen := self.strategy.steps.lengths[log]) < self.store.length(log):
             (_, first, data), _ = self.store.read(log, seen, PAYLOAD_BYTES)
@@ -419,7 +419,7 @@ class SimulatedLink:
             for log in self._learner.store.lengths():
                 self._learner.read_store(log)
 
-    def offer(self, own_round: RoundStatus) -> None:
+    def offer(self, own_round: BatchRoundStatus) -> None:
         self._call(self._node.protocol.on_round, own_round)
 
     def catch_up(self) -> None:

@@ -16,13 +16,13 @@ from zpala.experience.strategies.shared_batch import POLICY_AGE_MAX
 from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.strategies.strategy import GossipLink, Strategy
 from zpala.gossip.events import TransitionChunk
-from zpala.gossip.exchange import Exchanges, ExchangeState
-from zpala.gossip.experience_replication import LogReplicator
+from zpala.gossip.exchange import ExchangeCoordinator, ExchangeState
+from zpala.gossip.experience_replication import ExperienceReplicator
 from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.membership import Membership
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.settings import GossipSettings
-from zpala.gossip.snapshots import ShadowParameters, Vector
+from zpala.gossip.snapshots import ProjectedParameters, Vector
 from zpala.gossip.topology import Topology
 from zpala.gossip.transition_store import TransitionStore
 
@@ -44,32 +44,32 @@ def caught(text: str, scenario: Scenario = ORDINARY, faults: tuple[str, ...] = (
 
 
 def test_adding_before_the_peer_confirms(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = Exchanges.on_data
+    original = ExchangeCoordinator.on_data
 
-    def on_data(self: Exchanges, member: Any, message: Any, payload: memoryview | None, now: float) -> None:
+    def on_data(self: ExchangeCoordinator, member: Any, message: Any, payload: memoryview | None, now: float) -> None:
         original(self, member, message, payload, now)
         if self.current is not None and self.current.state is ExchangeState.SENT:
             self._add(self.current, now)
 
-    monkeypatch.setattr(Exchanges, "on_data", on_data)
+    monkeypatch.setattr(ExchangeCoordinator, "on_data", on_data)
     caught("and never by node", faults=("lost_message", "reset"))
 
 
 def test_freezing_the_snapshot_instead_of_the_shadow(monkeypatch: pytest.MonkeyPatch) -> None:
-    publish = ShadowParameters.publish
+    publish = ProjectedParameters.publish
     last: dict[int, Vector] = {}
 
-    def remember(self: ShadowParameters, buffer: int, version: int, applied_through: int) -> None:
+    def remember(self: ProjectedParameters, buffer: int, version: int, applied_through: int) -> None:
         last[id(self)] = self._pool[buffer].copy()
         publish(self, buffer, version, applied_through)
 
-    def freeze(self: ShadowParameters) -> int:
+    def freeze(self: ProjectedParameters) -> int:
         buffer = self._pool.take()
         self._pool[buffer][:] = last[id(self)]
         return buffer
 
-    monkeypatch.setattr(ShadowParameters, "publish", remember)
-    monkeypatch.setattr(ShadowParameters, "freeze", freeze)
+    monkeypatch.setattr(ProjectedParameters, "publish", remember)
+    monkeypatch.setattr(ProjectedParameters, "freeze", freeze)
     caught("its shadow is version")
 
 
@@ -84,15 +84,15 @@ def violations_with_slow_sending() -> list[str]:
 
 def test_freeing_buffers_before_they_are_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     assert violations_with_slow_sending() == []
-    original = Exchanges._send_data
+    original = ExchangeCoordinator._send_data
 
-    def send_data(self: Exchanges, exchange: Any, own: Any) -> None:
+    def send_data(self: ExchangeCoordinator, exchange: Any, own: Any) -> None:
         sent = self._counters["bytes_sent"]
         original(self, exchange, own)
         if self._counters["bytes_sent"] > sent:
             self._pool.release(own.buffer)
 
-    monkeypatch.setattr(Exchanges, "_send_data", send_data)
+    monkeypatch.setattr(ExchangeCoordinator, "_send_data", send_data)
     monkeypatch.setattr(Protocol, "on_sent", lambda self, payload, now: self.on_timer(now))
     assert any("was overwritten while it was being sent" in violation for violation in violations_with_slow_sending())
 
@@ -170,25 +170,25 @@ def test_dropping_late_steps_off_policy(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_passing_on_only_the_own_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    send_digest = LogReplicator._send_digest
+    send_digest = ExperienceReplicator._send_digest
 
-    def send_own_digest(self: LogReplicator, now: float) -> None:
+    def send_own_digest(self: ExperienceReplicator, now: float) -> None:
         self._unannounced = {log: None for log in self._unannounced if log.rank == self._node.rank}
         send_digest(self, now)
 
-    monkeypatch.setattr(LogReplicator, "_send_digest", send_own_digest)
+    monkeypatch.setattr(ExperienceReplicator, "_send_digest", send_own_digest)
     caught("steps in its log", LOGS)
 
 
 def test_never_repeating_a_length(monkeypatch: pytest.MonkeyPatch) -> None:
-    on_heartbeat = LogReplicator.on_heartbeat
+    on_heartbeat = ExperienceReplicator.on_heartbeat
 
-    def without_lengths(self: LogReplicator, has_distant_nodes: bool) -> None:
+    def without_lengths(self: ExperienceReplicator, has_distant_nodes: bool) -> None:
         untold = dict(self._unannounced)
         on_heartbeat(self, has_distant_nodes)
         self._unannounced = untold
 
-    monkeypatch.setattr(LogReplicator, "on_heartbeat", without_lengths)
+    monkeypatch.setattr(ExperienceReplicator, "on_heartbeat", without_lengths)
     caught("steps in its log", LOGS)
 
 

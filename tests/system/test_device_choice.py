@@ -13,7 +13,7 @@ import torch
 from tests.rl.pretended_cuda import CPU, PretendedCuda, install
 from zpala.diagnostics.machine_check import examine
 from zpala.errors import ConfigError, Error, ExitCode
-from zpala.results.evaluate import PlayOptions, evaluate_runs
+from zpala.results.evaluate import EvaluationOptions, evaluate_runs
 from zpala.system.device_choice import choose_device
 
 # PyTorch counts a GPU in both cases.
@@ -103,7 +103,7 @@ def test_a_requested_gpu_that_does_not_work_is_an_error(
         choose_device(name, 0)
     assert caught.value.exit_code == ExitCode.UNEXPECTED
     with pytest.raises(ConfigError, match=rf"^--device {name}.*{reason}.*--device cpu"):
-        evaluate_runs([tmp_path], PlayOptions(episodes=1, device=name))
+        evaluate_runs([tmp_path], EvaluationOptions(episodes=1, device=name))
 
 
 def test_zpala_status_shows_which_gpus_work(errors: list[str]) -> None:

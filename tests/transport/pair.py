@@ -84,9 +84,9 @@ class PlayedLearner:
                     self._version = max(self._version, version)
                     self._published_through = -1
                     self.proxy.call(self.protocol.on_state_loaded)
-                case events.Drained(reason=reason):
+                case events.LeftRun(reason=reason):
                     self.drained = reason
-                case events.Fatal(text=text):
+                case events.ExitWithError(text=text):
                     pytest.fail(text)
                 case events.ClusterView():
                     self.view = message

@@ -20,7 +20,7 @@ from tests.waiting import LIMIT_S, wait_until
 from zpala.errors import Error
 from zpala.gossip import codec, events
 from zpala.gossip import messages as m
-from zpala.gossip.events import Action, Connect, Disconnect, LogMessage, Payload, SendReply, SendRequest, ToLearner
+from zpala.gossip.events import Action, Connect, Disconnect, Payload, SendReply, SendRequest, ToLearner, WriteLogLine
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.snapshots import Vector
@@ -110,7 +110,7 @@ class Script(Protocol):
         return self._note("state_loaded")
 
     def on_stop(self, now: float) -> list[Action]:
-        return self._note("stop") or [ToLearner(events.Drained(reason="leave"))]
+        return self._note("stop") or [ToLearner(events.LeftRun(reason="leave"))]
 
     def payload_bytes(self, payload: Payload) -> memoryview:
         return self.array.data.cast("B")
@@ -325,7 +325,7 @@ def test_the_protocol_learns_the_cpu_time_of_the_proxy(stage: Stage) -> None:
         began = time.thread_time()
         while time.thread_time() - began < 0.02:
             pass
-        return [LogMessage("debug", "done")]
+        return [WriteLogLine("debug", "done")]
 
     stage.script.answers["waiting"] = busy
     stage.start()
@@ -349,10 +349,10 @@ def test_stop_sends_leave_and_waits_until_it_is_sent(
 
     def stop() -> list[Action]:
         stage.script.due = time.monotonic() + 0.1
-        return [LogMessage("info", "leaving")]
+        return [WriteLogLine("info", "leaving")]
 
     stage.script.answers["stop"] = stop
-    stage.script.answers["timer"] = lambda now: [SendReply(link, LEAVE), ToLearner(events.Drained(reason="leave"))]
+    stage.script.answers["timer"] = lambda now: [SendReply(link, LEAVE), ToLearner(events.LeftRun(reason="leave"))]
     stage.proxy.stop()
     assert codec.decode_down(receive(peer)[0]) == LEAVE
 
@@ -361,7 +361,7 @@ def test_stop_has_a_limit_whatever_the_protocol_does(
     supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket]
 ) -> None:
     stage = Stage(supervisor, open_socket)
-    stage.script.answers["stop"] = lambda: [LogMessage("info", "never done")]
+    stage.script.answers["stop"] = lambda: [WriteLogLine("info", "never done")]
     stage.start()
     stage.proxy.stop()
     assert stage.script.expect("stop") == ()

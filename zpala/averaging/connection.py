@@ -23,7 +23,7 @@ from zpala.averaging.transfer_buffers import TransferBufferCopier
 from zpala.averaging.transport_threads import ProcessHooks, TransportThreads
 from zpala.errors import Error, Interrupted, NetworkError
 from zpala.gossip import events
-from zpala.gossip.messages import UNDECIDED, EnvArgsUpdate, ProcessProgress, RoundStatus
+from zpala.gossip.messages import UNDECIDED, BatchRoundStatus, EnvArgsUpdate, ProcessProgress
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions
 from zpala.gossip.staleness import StalenessLimit
@@ -108,7 +108,7 @@ class GossipConnection:
         self.view = replace(self.view, decides=False)
         self._threads.stop()
         while not self.proxy.events.empty():
-            if isinstance(event := self.proxy.events.get_nowait(), events.Drained):
+            if isinstance(event := self.proxy.events.get_nowait(), events.LeftRun):
                 self.drained = event.reason
 
     # ---- calls that may wait ---------------------------------------------------------------------
@@ -251,7 +251,7 @@ class GossipConnection:
         self._position += 1
         self.version += 1
 
-    def report_round(self, own_round: RoundStatus) -> None:
+    def report_round(self, own_round: BatchRoundStatus) -> None:
         """Tells the peers of this node's new transitions, and how far it has collected for the next shared batch."""
         self.proxy.call(self.protocol.on_round, own_round)
 
@@ -325,9 +325,9 @@ class GossipConnection:
                 self.run_counts = event
             case events.StartTraining():
                 self._started = True
-            case events.Drained():
+            case events.LeftRun():
                 self.drained = event.reason
-            case events.Fatal():
+            case events.ExitWithError():
                 raise Error(event.text, event.exit_code)
 
     def _apply(self) -> None:

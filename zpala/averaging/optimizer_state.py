@@ -45,7 +45,7 @@ class StateLayout:
         return {*self.tensors, *self.numbers, *self.constants}
 
 
-class OptimizerStates:
+class OptimizerStateCopier:
     """Copies the state of ``optimizers`` to and from float32 vectors with the lengths ``sizes``.
 
     The state tensors of a parameter are sorted by name. The first one goes into the vector

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from zpala.averaging.connection import GossipConnection
 from zpala.averaging.flat_model import FlatModel
-from zpala.averaging.optimizer_state import OptimizerStates
+from zpala.averaging.optimizer_state import OptimizerStateCopier
 from zpala.averaging.same_seed_check import SameSeedCheck
 from zpala.averaging.slurm_tasks import step_hosts
 from zpala.averaging.transport_threads import ProcessHooks
@@ -153,7 +153,7 @@ class Gossip:
         hosts, claim = _claim(peers, name, key, insecure)
         try:
             topology = load_topology(gossip_settings.topology, len(hosts))
-            optimizer_states = OptimizerStates(optimizers, self._model)
+            optimizer_states = OptimizerStateCopier(optimizers, self._model)
             config_fingerprint = {
                 "model": shortened(self._model.describe()),
                 "hosts": hosts.agreed(len(hosts)),
@@ -330,7 +330,7 @@ class TrainingLoopModel:
     The model's buffers and the optimisers' state live outside the flat vector, and are copied when needed.
     """
 
-    def __init__(self, flat: FlatModel, optimizers: OptimizerStates) -> None:
+    def __init__(self, flat: FlatModel, optimizers: OptimizerStateCopier) -> None:
         self.schema = ParameterLayout(flat.entries, flat.numel, flat.trainable_from)
         self.device = flat.parameters.device
         self.extra_bytes_max = 0

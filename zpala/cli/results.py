@@ -84,11 +84,11 @@ def evaluate(
     """
     overrides = _overrides(env_arg, controller)
     with progress("loading PyTorch"):
-        from zpala.results.evaluate import Evaluation, PlayOptions
+        from zpala.results.evaluate import Evaluation, EvaluationOptions
         from zpala.results.multi_game_eval import evaluate_games
     evaluation = evaluate_games(
         runs,
-        PlayOptions(episodes, stochastic=stochastic, seed=seed, device=device, num_envs=num_envs),
+        EvaluationOptions(episodes, stochastic=stochastic, seed=seed, device=device, num_envs=num_envs),
         node=node,
         checkpoint=checkpoint,
         overrides=overrides,

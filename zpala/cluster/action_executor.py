@@ -16,8 +16,8 @@ from typing import NamedTuple, Protocol, TypeVar
 
 from zpala.cluster.reconciler import (
     NodeAction,
+    ObservedNodeStatus,
     ObservedState,
-    ObservedStatus,
     after_action,
     after_status,
     submitted,
@@ -44,7 +44,7 @@ class Backend(Protocol):
     host: Host
     poll_s: float  # interval at which the node's status is polled
 
-    def observe(self) -> ObservedStatus: ...
+    def observe(self) -> ObservedNodeStatus: ...
 
     def perform(self, action: NodeAction) -> None: ...
 
@@ -55,7 +55,7 @@ class BackendReport(NamedTuple):
     """A node's new observed status, and the action that preceded it with that action's error, if any."""
 
     rank: int
-    observed_status: ObservedStatus
+    observed_status: ObservedNodeStatus
     action: NodeAction | None
     error: Error | None
 
@@ -70,7 +70,7 @@ class ActionExecutor:
     def __init__(
         self,
         backends: Sequence[Backend],
-        observed_statuses: Sequence[ObservedStatus],
+        observed_statuses: Sequence[ObservedNodeStatus],
         *,
         begun: bool = True,
         used: Container[str] = (),
@@ -132,7 +132,7 @@ class ActionExecutor:
         close_all(self._backends)  # This interrupts calls that are blocked on a machine.
         self.stop(CLOSE_S)
 
-    def _serve(self, backend: Backend, inbox: queue.SimpleQueue[NodeAction | None], last: ObservedStatus) -> None:
+    def _serve(self, backend: Backend, inbox: queue.SimpleQueue[NodeAction | None], last: ObservedNodeStatus) -> None:
         """Performs the actions in ``inbox``, and polls the node in between, until it receives None."""
         try:
             while True:
@@ -156,18 +156,18 @@ class ActionExecutor:
             self._reports.put(bug)
 
 
-def _pause_s(backend: Backend, last: ObservedStatus) -> float:
+def _pause_s(backend: Backend, last: ObservedNodeStatus) -> float:
     if isinstance(last.problem, SecurityError):
         return REFUSED_RETRY_S
     return RETRY_S if last.problem else backend.poll_s
 
 
-def try_observe(backend: Backend) -> ObservedStatus:
+def try_observe(backend: Backend) -> ObservedNodeStatus:
     """Observes a node. An error becomes the ``problem`` of the returned status."""
     try:
         return backend.observe()
     except Error as error:
-        return ObservedStatus(problem=error)
+        return ObservedNodeStatus(problem=error)
 
 
 def in_parallel(backends: Sequence[B], work: Callable[[B], T]) -> list[T]:

@@ -18,7 +18,7 @@ from pathlib import Path
 from types import FrameType
 
 from zpala.cluster.action_executor import ActionExecutor, BackendReport
-from zpala.cluster.launch_display import Display
+from zpala.cluster.launch_display import LaunchProgressDisplay
 from zpala.cluster.local_backend import LocalBackend
 from zpala.cluster.reconciler import (
     Action,
@@ -46,7 +46,7 @@ from zpala.errors import ExitCode
 from zpala.gossip.hosts import labels_of
 from zpala.runs.directory import STOP_REQUEST, node_path
 from zpala.runs.log_file import parse_log_line
-from zpala.runs.log_tailing import NodeFollower
+from zpala.runs.log_tailing import NodeLogTailer
 from zpala.runs.process_status import read_process_facts
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, exit_status_after, signal_name
 
@@ -61,7 +61,7 @@ class ControlLoop:
         run: Path,
         backends: Sequence[LocalBackend | SshBackend | SlurmBackend],
         desired: DesiredState,
-        display: Display,
+        display: LaunchProgressDisplay,
         before_action: Callable[[Action], None] = lambda action: None,
         *,
         received: list[int] | None = None,
@@ -72,7 +72,7 @@ class ControlLoop:
         self._display = display
         self._before_action = before_action
         self._names = [backend.host.name for backend in backends]
-        self._files = [NodeFollower(node_path(run, name)) for name in self._names]
+        self._files = [NodeLogTailer(node_path(run, name)) for name in self._names]
         self._is_remote = not isinstance(backends[0], LocalBackend)
         self._received = [] if received is None else received  # The runs of several seeds share this list.
         self._shown_problems = dict.fromkeys(self._names, "")  # the last problem shown for each node

@@ -9,7 +9,7 @@ from __future__ import annotations
 import platform
 from pathlib import Path
 
-from zpala.cluster.reconciler import NodeAction, ObservedStatus, ProcessStage
+from zpala.cluster.reconciler import NodeAction, ObservedNodeStatus, ProcessStage
 from zpala.errors import Error, NetworkError, RunDirectoryError
 from zpala.gossip.hosts import Host
 from zpala.gossip.messages import Status
@@ -47,17 +47,17 @@ class DirectQueryBackend:
         self._awaits_exit_code = False  # The node's files had no exit status when it was told to stop.
         self._last_probe: StatusReply | None = None
 
-    def observe(self) -> ObservedStatus:
+    def observe(self) -> ObservedNodeStatus:
         self.poll_s = POLL_S
         facts = self._facts()
         if facts is None and self._launched:
-            return ObservedStatus(ProcessStage.IDLE)
+            return ObservedNodeStatus(ProcessStage.IDLE)
         if facts is not None and facts.alive and _is_silent(facts):
-            return ObservedStatus(ProcessStage.TRAINING, phase=Phase.LEAVING if facts.reason else "")
+            return ObservedNodeStatus(ProcessStage.TRAINING, phase=Phase.LEAVING if facts.reason else "")
         # Another program may have the port of an ended node. Files from elsewhere may be outdated.
         is_current = facts is not None and (self._launched or self._awaits_exit_code or facts.host == platform.node())
         if facts is not None and is_current and facts.exit_code is not None:
-            return ObservedStatus(ProcessStage.ENDED, facts.exit_code)
+            return ObservedNodeStatus(ProcessStage.ENDED, facts.exit_code)
         if self._has_left_file and facts is not None and not _is_silent(facts):
             self._stop()  # The node has begun to answer, and may not have seen the stop request file.
         if self._is_stopping:
@@ -65,12 +65,14 @@ class DirectQueryBackend:
         answer = ask_node(self.host, self._key, self._answer_s)
         if (status := answer.status) is not None:
             if facts is not None and is_current and _is_replaced(facts, status):
-                return ObservedStatus(ProcessStage.ENDED)
+                return ObservedNodeStatus(ProcessStage.ENDED)
             phase = status.reported_state.phase
-            return ObservedStatus(ProcessStage.TRAINING, phase=phase, status=status, round_trip_s=answer.round_trip_s)
+            return ObservedNodeStatus(
+                ProcessStage.TRAINING, phase=phase, status=status, round_trip_s=answer.round_trip_s
+            )
         return self._without_answer(answer, self._facts())  # It may have ended meanwhile.
 
-    def _while_stopping(self) -> ObservedStatus:
+    def _while_stopping(self) -> ObservedNodeStatus:
         """Observes a node that was told to stop. It no longer answers, but its port stays open until it exits.
 
         A port forwarder may still accept connections after the node has exited. The exit is then visible only as the
@@ -81,29 +83,29 @@ class DirectQueryBackend:
             self._last_probe = probe(self.host)
         if (answer := self._last_probe) is None:
             self.poll_s = 0.001  # The probe itself waits.
-            return ObservedStatus(ProcessStage.TRAINING, phase=Phase.LEAVING)
+            return ObservedNodeStatus(ProcessStage.TRAINING, phase=Phase.LEAVING)
         if answer.is_absent:
-            return ObservedStatus(ProcessStage.ENDED)
+            return ObservedNodeStatus(ProcessStage.ENDED)
         # A container's name and address may vanish when its node ends, but a network failure looks the same.
         raise NetworkError(f"it has accepted the request to stop, but its end was not seen: {answer.advice}")
 
-    def _without_answer(self, answer: StatusReply, facts: ProcessStatus | None) -> ObservedStatus:
+    def _without_answer(self, answer: StatusReply, facts: ProcessStatus | None) -> ObservedNodeStatus:
         """Infers an unresponsive node's status from its run.json (``facts``), or raises NetworkError if it can't."""
         error_type = NodeAbsent if answer.is_absent else NetworkError
         error = error_type(f"{answer.problem}: {answer.advice}")
         if facts is None:
             raise error
         if facts.alive and (answer.is_absent or facts.reason):
-            return ObservedStatus(ProcessStage.TRAINING, phase=Phase.LEAVING)
+            return ObservedNodeStatus(ProcessStage.TRAINING, phase=Phase.LEAVING)
         if facts.exit_code is not None:
-            return ObservedStatus(ProcessStage.ENDED, facts.exit_code)
+            return ObservedNodeStatus(ProcessStage.ENDED, facts.exit_code)
         has_no_keys = self._launched and self._key is None  # The keys are deleted when a launch ends.
         if facts.host != platform.node() and self.host.address.startswith("127."):
             raise NetworkError(
                 f"it was started on {facts.host}, and only programs there can connect to it: run this command there"
             )
         if answer.is_absent or (has_no_keys and not facts.alive):
-            return ObservedStatus(ProcessStage.ENDED)
+            return ObservedNodeStatus(ProcessStage.ENDED)
         raise error
 
     def perform(self, action: NodeAction) -> None:

@@ -24,7 +24,7 @@ from zpala.cluster.action_executor import ActionExecutor
 from zpala.cluster.control_loop import ControlLoop, signals
 from zpala.cluster.env_preflight import EnvPreflightReport, preflight_as_job, preflight_here
 from zpala.cluster.fork_server_preload import preload_nodes
-from zpala.cluster.launch_display import Display, zpala_executable
+from zpala.cluster.launch_display import LaunchProgressDisplay, zpala_executable
 from zpala.cluster.local_backend import LocalBackend
 from zpala.cluster.plan import (
     LaunchPlan,
@@ -36,7 +36,7 @@ from zpala.cluster.plan import (
     load_plan,
     new_plan,
 )
-from zpala.cluster.reconciler import DesiredState, Goal, ObservedStatus
+from zpala.cluster.reconciler import DesiredState, Goal, ObservedNodeStatus
 from zpala.cluster.remote.connection import with_real_address
 from zpala.cluster.remote.shipping import data_files
 from zpala.cluster.slurm.commands import SlurmClient
@@ -55,8 +55,8 @@ from zpala.runs.code_trust import note_as_trusted
 from zpala.runs.directory import (
     STOP_REQUEST,
     UNFETCHED,
-    Launcher,
     LaunchInfo,
+    LaunchMethod,
     ResumeMode,
     lock,
     reserve_run,
@@ -251,7 +251,7 @@ class _Launcher:
                 ]
                 desired = DesiredState(Goal.RUN, time.monotonic(), stop_limit_s(config))
                 watch = ControlLoop(run, children, desired, display)
-                with closing(ActionExecutor(children, [ObservedStatus()] * len(children))) as loop:
+                with closing(ActionExecutor(children, [ObservedNodeStatus()] * len(children))) as loop:
                     return LaunchResult(run, watch.summarise(watch.run(loop)))
 
     def run_on_slurm(self, configs: Sequence[Config]) -> list[LaunchResult]:
@@ -290,7 +290,7 @@ class _Launcher:
             return outcomes
 
     @contextmanager
-    def _opened(self, config: Config) -> Iterator[tuple[Invocation, Path, Display, bool]]:
+    def _opened(self, config: Config) -> Iterator[tuple[Invocation, Path, LaunchProgressDisplay, bool]]:
         """Locks the run directory, and yields the ``Invocation``, that directory, the display, and a resume flag."""
         resume = self._resume
         manifest = make_manifest(config, self._preflight.spec if self._preflight else None).model_copy(
@@ -303,10 +303,12 @@ class _Launcher:
             )
         if self.is_on_slurm:
             hosts_text = ""
-            run_facts = new_facts(Launcher.SLURM, len(self._hosts))
+            run_facts = new_facts(LaunchMethod.SLURM, len(self._hosts))
         else:
             hosts_text = "".join(f"{host.line}\n" for host in self._hosts)
-            run_facts = LaunchInfo(launcher=Launcher.LOCAL if self._is_local else Launcher.SSH, nodes=len(self._hosts))
+            run_facts = LaunchInfo(
+                launcher=LaunchMethod.LOCAL if self._is_local else LaunchMethod.SSH, nodes=len(self._hosts)
+            )
         command = Invocation(config, manifest, hosts_text, node=None, is_seed=self._has_seeds, facts=run_facts)
         with _taken_run(command, _RESUME[resume]) as run:
             facts = list(self._facts)
@@ -324,7 +326,7 @@ class _Launcher:
                 others = "; the other seeds don't wait for it" if self.is_on_slurm else ""
                 facts.append(f"seed {config.run.seed}{others}")
             names = [host.name for host in self._hosts]
-            display = Display(config, run, names, own_stdout(), facts=facts, verbose=self._verbose)
+            display = LaunchProgressDisplay(config, run, names, own_stdout(), facts=facts, verbose=self._verbose)
             display.omit(self._warned)
             yield command, run, display, bool(resume or used_directories)
 

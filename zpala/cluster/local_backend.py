@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from zpala.cluster.fork_server_preload import preload_nodes
 from zpala.cluster.plan import LaunchPlan
-from zpala.cluster.reconciler import NodeAction, ObservedStatus, ProcessStage, SignalNode, StartNode, ended
+from zpala.cluster.reconciler import NodeAction, ObservedNodeStatus, ProcessStage, SignalNode, StartNode, ended
 from zpala.cluster.timeouts import stop_limit_s
 from zpala.config.sections import Config
 from zpala.errors import Error, ExitCode
@@ -58,18 +58,18 @@ class LocalBackend:
         self._resume = resume
         self._lock = threading.Lock()  # Another thread may call ``close`` while the process starts or ends.
         self._process: ChildProcess | None = None
-        self._ended = ObservedStatus()
+        self._ended = ObservedNodeStatus()
         self._limiter = OutputRateLimiter()
         self._reader = threading.Thread()
         self._earlier_facts: ProcessStatus | None = None
 
-    def observe(self) -> ObservedStatus:
+    def observe(self) -> ObservedNodeStatus:
         with self._lock:
             if self._process is None:
                 return self._ended
             exit_code = self._process.poll()
             if exit_code is None:
-                return ObservedStatus(ProcessStage.TRAINING)
+                return ObservedNodeStatus(ProcessStage.TRAINING)
             self._end_process()
         facts = read_process_facts(self._directory)
         has_reason = facts is not None and facts != self._earlier_facts and facts.reason is not None

@@ -21,7 +21,7 @@ from pydantic import BaseModel
 
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import Host
-from zpala.runs.directory import Launcher, directory_name, read_facts, write_atomically
+from zpala.runs.directory import LaunchMethod, directory_name, read_facts, write_atomically
 from zpala.system.paths import state_folder
 from zpala.transport.keys import SUFFIX, new_key, read_key
 
@@ -114,7 +114,7 @@ def new_plan(run: Path, *, remote: bool) -> LaunchPlan:
 def is_on_machines(run: Path) -> bool:
     """Returns whether ``zpala launch --peers`` has started the run in the directory ``run``."""
     facts = read_facts(run)
-    return facts.launcher is Launcher.SSH and bool(facts.id)
+    return facts.launcher is LaunchMethod.SSH and bool(facts.id)
 
 
 def find_plan(run: Path) -> LaunchPlan | None:

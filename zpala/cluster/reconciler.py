@@ -62,7 +62,7 @@ class DisplayState(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class ObservedStatus:
+class ObservedNodeStatus:
     """The state of one node's process, as the node's local, ssh or Slurm backend has observed it."""
 
     stage: ProcessStage = ProcessStage.IDLE
@@ -112,14 +112,14 @@ _EXITED = Error(
 )
 
 
-def ended(exit_code: int | None, *, has_reason: bool) -> ObservedStatus:
+def ended(exit_code: int | None, *, has_reason: bool) -> ObservedNodeStatus:
     """Returns the observed status of an ended process.
 
     ``has_reason`` says whether the process has recorded why its training ended. If not, exit status 0 is a failure.
     """
     if exit_code == ExitCode.FINISHED and not has_reason:
-        return ObservedStatus(ProcessStage.ENDED, ExitCode.UNEXPECTED, _EXITED)
-    return ObservedStatus(ProcessStage.ENDED, exit_code)
+        return ObservedNodeStatus(ProcessStage.ENDED, ExitCode.UNEXPECTED, _EXITED)
+    return ObservedNodeStatus(ProcessStage.ENDED, exit_code)
 
 
 class Goal(Enum):
@@ -150,7 +150,7 @@ class TrackedNode:
     """The reconciler's record of one node: its last status and the actions taken so far. All times are monotonic."""
 
     rank: int
-    last: ObservedStatus
+    last: ObservedNodeStatus
     since: float  # the time at which the stage last changed
     lost_at: float  # the time at which the current problem began
     busy: bool = False  # An action is in flight, or no status has been observed after it yet.
@@ -245,12 +245,12 @@ Action = NodeAction | LauncherAction
 # ---- tracking the nodes --------------------------------------------------------------------------
 
 
-def track_node(rank: int, observed_status: ObservedStatus, now: float, *, used: bool = False) -> TrackedNode:
-    unknown = TrackedNode(rank, ObservedStatus(fetched=not used), now, now, used=used)
+def track_node(rank: int, observed_status: ObservedNodeStatus, now: float, *, used: bool = False) -> TrackedNode:
+    unknown = TrackedNode(rank, ObservedNodeStatus(fetched=not used), now, now, used=used)
     return after_status(unknown, observed_status, now)
 
 
-def after_status(node: TrackedNode, observed_status: ObservedStatus, now: float) -> TrackedNode:
+def after_status(node: TrackedNode, observed_status: ObservedNodeStatus, now: float) -> TrackedNode:
     if observed_status.problem is not None:
         lost_at = node.lost_at if node.last.problem else now
         return replace(node, last=replace(node.last, problem=observed_status.problem), lost_at=lost_at)
@@ -324,7 +324,7 @@ def reconcile(desired: DesiredState, observed: ObservedState) -> list[Action]:
     return [LauncherAction.FINISH]
 
 
-def must_attach(observed_statuses: Sequence[ObservedStatus], *, may_fetch: bool) -> bool:
+def must_attach(observed_statuses: Sequence[ObservedNodeStatus], *, may_fetch: bool) -> bool:
     """Returns whether a launcher attaches to the existing nodes, instead of starting all nodes anew.
 
     It attaches if any node is training. It also attaches if any node has finished and ``may_fetch`` is set, which
@@ -336,7 +336,7 @@ def must_attach(observed_statuses: Sequence[ObservedStatus], *, may_fetch: bool)
     return has_finished or any(observed_status.stage is ProcessStage.TRAINING for observed_status in observed_statuses)
 
 
-def renewed(observed_status: ObservedStatus) -> ObservedStatus:
+def renewed(observed_status: ObservedNodeStatus) -> ObservedNodeStatus:
     """Returns the status with the stage ENDED reset to IDLE, for a launch that starts all nodes anew."""
     if observed_status.stage is not ProcessStage.ENDED:
         return observed_status

@@ -22,9 +22,9 @@ from pathlib import Path
 
 from zpala.cluster.action_executor import ActionExecutor, try_observe
 from zpala.cluster.control_loop import ControlLoop
-from zpala.cluster.launch_display import Display
+from zpala.cluster.launch_display import LaunchProgressDisplay
 from zpala.cluster.plan import RemoteOptions, discard_plan, find_plan, new_plan
-from zpala.cluster.reconciler import DesiredState, Goal, ObservedStatus, ProcessStage
+from zpala.cluster.reconciler import DesiredState, Goal, ObservedNodeStatus, ProcessStage
 from zpala.cluster.slurm.backends import SlurmBackend, queue_of
 from zpala.cluster.slurm.commands import CLUSTER_FILE, FOLDER, RunJobCache, SlurmClient, job_file
 from zpala.cluster.slurm.script import (
@@ -66,7 +66,12 @@ class SlurmLaunch:
     """
 
     def __init__(
-        self, command: Invocation, run: Path, machines: RemoteOptions, display: Display, check: Callable[[], None]
+        self,
+        command: Invocation,
+        run: Path,
+        machines: RemoteOptions,
+        display: LaunchProgressDisplay,
+        check: Callable[[], None],
     ) -> None:
         self.display = display
         self._command = command
@@ -202,7 +207,7 @@ class SlurmLaunch:
         observed_statuses = list(map(try_observe, nodes))
         for rank in self.submission.ids.keys() | self.submission.existing.keys():
             if rank < len(nodes) and observed_statuses[rank].problem:  # Its job exists, even if Slurm doesn't answer.
-                observed_statuses[rank] = ObservedStatus(ProcessStage.QUEUED)
+                observed_statuses[rank] = ObservedNodeStatus(ProcessStage.QUEUED)
         watch = ControlLoop(self._run, nodes, desired, self.display, received=received)
         with self.display, closing(ActionExecutor(nodes, observed_statuses)) as loop:
             for rank in self.submission.ids:

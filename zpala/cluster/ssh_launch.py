@@ -15,15 +15,15 @@ from pathlib import Path
 
 from zpala.cluster.action_executor import ActionExecutor, close_all, in_parallel, try_observe
 from zpala.cluster.control_loop import ControlLoop
-from zpala.cluster.launch_display import Display
+from zpala.cluster.launch_display import LaunchProgressDisplay
 from zpala.cluster.plan import RemoteOptions, is_on_machines, load_plan, new_plan
 from zpala.cluster.reconciler import (
     Action,
     DesiredState,
     Goal,
     LauncherAction,
+    ObservedNodeStatus,
     ObservedState,
-    ObservedStatus,
     ProcessStage,
     ReleaseNode,
     is_fetched,
@@ -42,7 +42,7 @@ from zpala.runs.directory import (
     LAUNCH_FILE,
     RUNS,
     UNFETCHED,
-    Launcher,
+    LaunchMethod,
     read_facts,
     write_atomically,
     write_facts,
@@ -63,14 +63,19 @@ class SshLaunch:
     """Carries out the ``zpala launch`` invocation ``command`` on ``hosts`` over ssh. The caller has locked ``run``."""
 
     def __init__(
-        self, command: Invocation, run: Path, hosts: Sequence[Host], machines: RemoteOptions, display: Display
+        self,
+        command: Invocation,
+        run: Path,
+        hosts: Sequence[Host],
+        machines: RemoteOptions,
+        display: LaunchProgressDisplay,
     ) -> None:
         self._command = command
         self._run = run
         self._display = display
         self._goal = Goal.DETACH if machines.detach else Goal.RUN
         self._is_new = not is_on_machines(run)
-        if read_facts(run).launcher is not Launcher.SSH:
+        if read_facts(run).launcher is not LaunchMethod.SSH:
             raise RunDirectoryError(
                 f"{run}: this run was not started with zpala launch --peers. Give another "
                 "--run-dir; --init-from starts a new run with its weights."
@@ -132,7 +137,7 @@ class SshLaunch:
                 self._run.rmdir()
                 RUNS.rmdir()
 
-    def _attaches(self, observed_statuses: Sequence[ObservedStatus]) -> bool:
+    def _attaches(self, observed_statuses: Sequence[ObservedNodeStatus]) -> bool:
         """Returns whether to attach to the nodes of an earlier command, instead of starting them.
 
         Raises RunDirectoryError if they still run, and this command would change the run.

@@ -23,7 +23,7 @@ from rich.text import Text
 from zpala.cluster.action_executor import Backend, close_all, in_parallel, try_observe
 from zpala.cluster.direct_query_backend import DirectQueryBackend
 from zpala.cluster.plan import copy_error, find_plan, is_on_machines, load_plan
-from zpala.cluster.reconciler import DisplayState, ObservedStatus
+from zpala.cluster.reconciler import DisplayState, ObservedNodeStatus
 from zpala.cluster.remote.backend import SshBackend
 from zpala.cluster.slurm.backends import RendezvousBackends
 from zpala.errors import RunDirectoryError, describe_status
@@ -31,7 +31,7 @@ from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.membership import WARM_UPDATES, Liveness
 from zpala.gossip.messages import PeerStatus, Status
 from zpala.gossip.phases import LEARNING
-from zpala.runs.directory import UNFETCHED, Launcher, node_path, read_facts
+from zpala.runs.directory import UNFETCHED, LaunchMethod, node_path, read_facts
 from zpala.runs.log_tailing import last_row
 from zpala.runs.metrics_log import format_number, format_training_return, returns_of, summarise, training_return
 from zpala.runs.process_status import read_process_facts
@@ -50,7 +50,7 @@ class NodeReport(NamedTuple):
     """A node's observed status. ``advice`` says what is wrong and what to do, or is ""."""
 
     host: Host
-    observed_status: ObservedStatus
+    observed_status: ObservedNodeStatus
     advice: str = ""
     last_row: Mapping[str, float] = MappingProxyType({})  # the final metrics of a node that has ended
 
@@ -70,7 +70,7 @@ class StatusPoller:
         self._fetches = fetches
         self._source: object = None  # the plan or ``RendezvousBackends`` from which the backends were created
 
-    def observed_statuses(self) -> list[ObservedStatus]:
+    def observed_statuses(self) -> list[ObservedNodeStatus]:
         """Observes all nodes in parallel. Raises ``Error`` if ``peers`` or the key can't be used."""
         self._find_backends()
         return in_parallel(self.backends, try_observe)
@@ -113,15 +113,15 @@ class StatusPoller:
         self.close()
         self._source = None
         _, hosts = read_hosts(peers / "hosts.txt" if run else peers)
-        launcher = read_facts(run).launcher if run else Launcher.MANUAL
+        launcher = read_facts(run).launcher if run else LaunchMethod.MANUAL
         directories = [run and node_path(run, host.name) for host in hosts]
-        if launcher is not Launcher.SSH:  # The node directories of an ssh launch are always copies.
+        if launcher is not LaunchMethod.SSH:  # The node directories of an ssh launch are always copies.
             for directory in filter(None, directories):
                 _refuse_copy(directory)
         keys = self._keys(hosts, run or peers.parent) if hosts.keyed else ()
         self.backends = [
             DirectQueryBackend(
-                host, directory, key_among(hosts, keys), self._answer_s, launched=launcher is not Launcher.MANUAL
+                host, directory, key_among(hosts, keys), self._answer_s, launched=launcher is not LaunchMethod.MANUAL
             )
             for host, directory in zip(hosts, directories, strict=True)
         ]
@@ -145,7 +145,7 @@ def _refuse_copy(directory: Path) -> None:
             raise copy_error(directory.parents[1], facts.directory.parent.parent)
 
 
-def advice_of(observed_status: ObservedStatus) -> str:
+def advice_of(observed_status: ObservedNodeStatus) -> str:
     """Returns why a node can't be reached or has failed, or "" if it has no such problem."""
     if error := observed_status.problem or observed_status.failure:
         return str(error)
@@ -170,7 +170,7 @@ def watch(peers: Path, key: Path | None, render: Callable[[Sequence[NodeReport]]
                 time.sleep(WATCH_S)
 
 
-def compared(hosts: Sequence[Host], observed_statuses: Sequence[ObservedStatus]) -> list[NodeReport]:
+def compared(hosts: Sequence[Host], observed_statuses: Sequence[ObservedNodeStatus]) -> list[NodeReport]:
     """Returns a report for each node, with advice if it has a problem, or other settings or run id than most nodes."""
     statuses = [observed_status.status for observed_status in observed_statuses if observed_status.status is not None]
     run_id = mode([status.run_id for status in statuses if status.run_id] or [b""])

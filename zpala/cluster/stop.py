@@ -15,7 +15,7 @@ from zpala.cluster.reconciler import (
     DisplayState,
     Goal,
     LauncherAction,
-    ObservedStatus,
+    ObservedNodeStatus,
     TrackedNode,
     reconcile,
 )
@@ -82,7 +82,7 @@ def _outcome(node: TrackedNode, had_finished: bool) -> tuple[str, bool]:
     if isinstance(last.problem, NodeAbsent):
         return f"not running: {last.problem}", True
     if last.problem:
-        return f"{ObservedStatus(problem=last.problem).state}: {last.problem}", False
+        return f"{ObservedNodeStatus(problem=last.problem).state}: {last.problem}", False
     if last.is_alive and node.failures:
         return str(node.failures[-1]), False
     if last.is_alive:

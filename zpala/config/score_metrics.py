@@ -30,7 +30,7 @@ class ScoreMetric(NamedTuple):
         return -value if self.lower_is_better else value
 
 
-class Target(NamedTuple):
+class MetricTarget(NamedTuple):
     """A stopping condition for training: the mean of the metric ``measure`` reaches the threshold ``value``."""
 
     measure: ScoreMetric
@@ -66,18 +66,18 @@ def parse_bound(bound: object) -> tuple[str, float]:
     return comparison, value
 
 
-def parse_target(name: str, bound: float | str, best_by: ScoreMetric) -> Target:
-    """Returns the ``Target`` for the metric ``name`` and the threshold ``bound``, or raises ValueError.
+def parse_target(name: str, bound: float | str, best_by: ScoreMetric) -> MetricTarget:
+    """Returns the ``MetricTarget`` for the metric ``name`` and the threshold ``bound``, or raises ValueError.
 
     A bound without a comparison takes its direction from ``best_by`` or ``HIGHER_IS_BETTER``.
     """
     comparison, value = parse_bound(bound)
     if comparison:
-        return Target(ScoreMetric(name, lower_is_better=comparison == AT_MOST), value)
+        return MetricTarget(ScoreMetric(name, lower_is_better=comparison == AT_MOST), value)
     if name == best_by.name:
-        return Target(best_by, value)
+        return MetricTarget(best_by, value)
     if name in HIGHER_IS_BETTER:
-        return Target(ScoreMetric(name), value)
+        return MetricTarget(ScoreMetric(name), value)
     raise ValueError(
         f"the target of {name} doesn't say whether lower or higher is better. "
         f"Write --target '{name}<={value:g}' or '{name}>={value:g}', with the quotes; "

@@ -19,7 +19,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
 
-from zpala.config.score_metrics import RETURN, ScoreMetric, Target, parse_bound, parse_measure, parse_target
+from zpala.config.score_metrics import RETURN, MetricTarget, ScoreMetric, parse_bound, parse_measure, parse_target
 from zpala.config.toml_files import toml_document, toml_source
 from zpala.environments.settings import EnvironmentConfig
 from zpala.gossip.hosts import NODE_ENVS_MAX
@@ -211,11 +211,11 @@ class RunConfig(Section):
         return parse_measure(self.best_by)
 
     @property
-    def targets(self) -> list[Target]:
+    def targets(self) -> list[MetricTarget]:
         """The metric thresholds that stop training once all are reached. The episode return's is listed first."""
         targets = [parse_target(name, bound, self.measure) for name, bound in self.target.items() if bound is not None]
         if self.target_return is not None:
-            targets.insert(0, Target(ScoreMetric(RETURN), self.target_return))
+            targets.insert(0, MetricTarget(ScoreMetric(RETURN), self.target_return))
         return targets
 
 

@@ -26,9 +26,9 @@ from zpala.environments.adapters.base import MASK_METHOD, EnvAdapter, SingleEnvA
 from zpala.environments.adapters.create import has_step_limit, is_vector
 from zpala.environments.registry import resolve
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.stepping.actor import Actor
+from zpala.environments.stepping.actor import ActorThread
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import Pool, PoolOptions
+from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.environments.stepping.preflight import (
     first_results,
     is_shipped,
@@ -153,7 +153,7 @@ class _Check:
             except EnvironmentFailed as error:  # Only a warning, because training doesn't make the checker's calls.
                 report.warnings.append(f"Gymnasium's checker: {error}")
 
-    def _choose_workers(self) -> tuple[float, Actor | None]:
+    def _choose_workers(self) -> tuple[float, ActorThread | None]:
         """Resolves ``workers = "auto"`` with a short trial of the environment (the preflight check), as training does.
 
         Returns the environment's start-up seconds and, if it was slow, its actor thread for reuse.
@@ -178,7 +178,7 @@ class _Check:
             yield
 
     @contextmanager
-    def _started(self, num_envs: int, kept: Actor | None = None) -> Iterator[Pool]:
+    def _started(self, num_envs: int, kept: ActorThread | None = None) -> Iterator[EnvironmentPool]:
         """Yields a started environment pool. ``kept`` is an actor whose open environment instance it reuses.
 
         The user's code gets a worker process for isolation, unless ``in_process`` is set.
@@ -192,7 +192,7 @@ class _Check:
                 pool = stack.enter_context(preflight_pool(self._settings, num_envs, options))
             yield pool
 
-    def _play(self, pool: Pool, steps: int, episode: bool = False) -> _Play:
+    def _play(self, pool: EnvironmentPool, steps: int, episode: bool = False) -> _Play:
         """Makes ``steps`` random steps, or as many as fit into ``LIMIT_S``, but at least two.
 
         With ``episode``, it then goes on until an episode has ended.

@@ -38,14 +38,14 @@ class AtariGame:
 
 
 @dataclass(frozen=True, slots=True)
-class Factory:
+class EnvFactory:
     """A user's function or class that creates environments."""
 
     name: str  # The name omits the folder, so it is the same on all machines.
     make: Callable[..., Any]
 
 
-def resolve(env_id: str) -> AtariGame | Factory | str:
+def resolve(env_id: str) -> AtariGame | EnvFactory | str:
     """Returns the Atari game, the factory or the Gymnasium id (a string) that ``env_id`` names.
 
     It imports the module of a name with a colon, and raises ConfigError for an unknown name.
@@ -74,7 +74,7 @@ def is_atari(env_id: str) -> bool:
     return str(registered.entry_point).startswith(ale_py.__name__) if registered else env_id in roms.get_all_rom_ids()
 
 
-def _resolve_in_module(env_id: str) -> Factory | str:
+def _resolve_in_module(env_id: str) -> EnvFactory | str:
     reference = CodeReference.parse(env_id)
     if reference.arguments:
         raise ConfigError(f"environment {env_id!r}: its name takes no arguments. Give each with --env-arg KEY=VALUE.")
@@ -85,7 +85,7 @@ def _resolve_in_module(env_id: str) -> Factory | str:
     except ConfigError as error:
         raise ConfigError(f"environment {env_id!r}: {error}") from error
     if callable(loaded):
-        return Factory(reference.label, loaded)
+        return EnvFactory(reference.label, loaded)
     # If the user's program has pickled a Gymnasium registration, loading it returns the id.
     registered = loaded if reference.is_stored else reference.attribute
     if registered not in gymnasium.registry:

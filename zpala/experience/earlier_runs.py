@@ -12,7 +12,7 @@ import numpy as np
 from zpala.errors import ConfigError
 from zpala.experience.files import LogFileChunk, LogFileHeader, log_files, read_file
 from zpala.experience.transition_records import IMPORTED, VERSION, StepFormat, Steps
-from zpala.gossip.messages import LogId
+from zpala.gossip.messages import ExperienceLogId
 
 PART_BYTES = 2**21
 
@@ -21,7 +21,7 @@ class ImportedSteps(NamedTuple):
     """Consecutive transitions of an experience log in an earlier run, starting at position ``first``."""
 
     run: Path
-    log: LogId
+    log: ExperienceLogId
     first: int
     steps: Steps
 
@@ -53,7 +53,7 @@ def read_runs(
         ConfigError: A run has no transitions, or they are invalid or incompatible with the new run.
         RunDirectoryError: A file is damaged, or is not an experience log in the current format.
     """
-    lengths: Counter[LogId] = Counter()
+    lengths: Counter[ExperienceLogId] = Counter()
     empty = list(dict.fromkeys(runs))
     # The copies of a log in several runs may begin at different positions, so the files of all are sorted together.
     files = sorted(((path, run) for run in empty for path in step_files(run)), key=lambda file: file[0].name)

@@ -29,7 +29,7 @@ from pydantic import BaseModel, Field, NonNegativeInt, PositiveInt
 
 from zpala.errors import RunDirectoryError
 from zpala.gossip.events import TransitionChunk
-from zpala.gossip.messages import STEPS_MAX, LogId
+from zpala.gossip.messages import STEPS_MAX, ExperienceLogId
 from zpala.gossip.snapshots import checksum
 from zpala.system.stdio import printable
 
@@ -84,7 +84,7 @@ class LogFileHeader(BaseModel, frozen=True):
     """The header of an experience log file, which describes the binary format of its transitions."""
 
     format: Literal["zpala steps 1"] = "zpala steps 1"
-    log: LogId
+    log: ExperienceLogId
     first: int = Field(0, ge=0, le=STEPS_MAX)  # the position of the file's first transition in its log
     task: str  # the checksum of the environment's settings and code; see ``runs/manifest.py``
     # The name, NumPy type and shape of each field of a record, in their order and without padding.
@@ -192,7 +192,7 @@ def _frame(content: bytes) -> bytes:
     return _FRAME.pack(len(content), len(content), checksum(content)) + content
 
 
-class LogWriter:
+class LogFileWriter:
     """Appends chunks of transitions to the experience log files in the directory ``node``, in a background thread.
 
     A write error loses the queued chunks, and only the first error is logged. The oldest files are deleted so that all
@@ -246,7 +246,7 @@ class LogWriter:
     def _is_full(self) -> bool:
         return self._room < _FRAME.size + self._step_bytes
 
-    def _write(self, log: LogId, first: int, data: memoryview) -> None:
+    def _write(self, log: ExperienceLogId, first: int, data: memoryview) -> None:
         if (free := shutil.disk_usage(self._node).free) < RESERVE_BYTES + len(data):
             raise OSError(f"the disk has only {free / 1e6:,.0f} MB free")
         while data:
@@ -270,7 +270,7 @@ class LogWriter:
             first += len(content) // self._step_bytes
             self._end = (log, first)
 
-    def _begin_file(self, log: LogId, first: int, kept_bytes: int) -> Path:
+    def _begin_file(self, log: ExperienceLogId, first: int, kept_bytes: int) -> Path:
         """Deletes the oldest experience log files until the rest fit into ``kept_bytes``; returns a new file's path."""
         new = self._node / FOLDER / f"{log.number:020d}-{first:015d}.steps"
         new.parent.mkdir(exist_ok=True)

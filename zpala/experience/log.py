@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from zpala.experience.files import CHUNK_BYTES, LogWriter
+from zpala.experience.files import CHUNK_BYTES, LogFileWriter
 from zpala.experience.replay import LogReplayBuffer
 from zpala.experience.strategies.pending_steps import Batch, EncodedTransition
 from zpala.experience.strategies.strategy import Strategy
@@ -26,7 +26,7 @@ from zpala.experience.transition_records import (
     places_of_whole_fragments,
 )
 from zpala.gossip.events import TransitionChunk
-from zpala.gossip.messages import LogId
+from zpala.gossip.messages import ExperienceLogId
 from zpala.gossip.transition_store import TransitionStore
 from zpala.rl.rollout import Rollout
 
@@ -58,7 +58,7 @@ class ExperienceLog:
         strategy: Strategy,
         *,
         store: TransitionStore | None = None,
-        writer: LogWriter | None = None,
+        writer: LogFileWriter | None = None,
         replay: LogReplayBuffer | None = None,
     ) -> None:
         self.format = step_format
@@ -67,7 +67,7 @@ class ExperienceLog:
         self.writer = writer
         self.replay = replay
         self.rejected = 0
-        self.backlog: Counter[LogId] = Counter()
+        self.backlog: Counter[ExperienceLogId] = Counter()
         self._packer = RolloutPacker()
         self._width = strategy.settings.slots  # the columns of a rollout that includes reused transitions
         if replay is not None and store is not None:
@@ -203,7 +203,7 @@ class ExperienceLog:
         rollout.batch_size = count
         return rollout
 
-    def _check(self, log: LogId, steps: Steps, *, is_repeated: bool = False) -> NDArray[np.bool_]:
+    def _check(self, log: ExperienceLogId, steps: Steps, *, is_repeated: bool = False) -> NDArray[np.bool_]:
         """Returns a mask of the valid ``steps``. Only the first chunk with invalid transitions causes a warning."""
         problems = self.format.problems(steps) if len(steps) else {}
         if problems and not self.rejected:

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from zpala.experience.transition_records import IMPORTED, NEXT, VERSION, Numbers, Steps, TrajectoryLinker
-from zpala.gossip.messages import LogId
+from zpala.gossip.messages import ExperienceLogId
 from zpala.gossip.transition_store import TransitionStore
 from zpala.rl.learning.replay_buffer import ReplayBuffer, Transitions
 
@@ -30,7 +30,7 @@ class LogReplayBuffer(ReplayBuffer):
         self._store = store
         self._steps = store.rows.view(dtype)[:, 0]
 
-    def admit(self, log: LogId, steps: Steps, serials: Numbers) -> None:
+    def admit(self, log: ExperienceLogId, steps: Steps, serials: Numbers) -> None:
         """Makes the next validated ``steps`` of the experience ``log`` available for sampling.
 
         ``serials`` are their serial numbers in the ``TransitionStore``.

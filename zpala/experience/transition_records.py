@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from zpala.gossip.messages import LogId
+from zpala.gossip.messages import ExperienceLogId
 from zpala.rl.action_spaces import Box
 from zpala.rl.observation_layout import unpack
 from zpala.rl.rollout import NO_STEP, PerStep, Rollout
@@ -153,12 +153,12 @@ class TrajectoryLinker:
     """Finds the predecessor of each transition in its episode, also among the transitions of earlier calls."""
 
     def __init__(self) -> None:
-        self._log_numbers: dict[LogId, int] = {}
+        self._log_numbers: dict[ExperienceLogId, int] = {}
         # For each stream (log and slot): the expected next episode and step number, and the place of the last
         # transition.
         self._open: dict[int, tuple[int, int]] = {}
 
-    def number_of(self, log: LogId) -> int:
+    def number_of(self, log: ExperienceLogId) -> int:
         """Returns the integer that identifies the experience ``log`` in calls of ``link``."""
         return self._log_numbers.setdefault(log, len(self._log_numbers))
 

@@ -18,7 +18,7 @@ CRASHED_MAX = 0.1
 SPEED_MARGIN = 2.0
 
 
-class ClusterEpisodes:
+class ClusterEpisodeMeans:
     """Combines the nodes' episode statistics into means over the cluster's last 100 episodes."""
 
     def __init__(self, nodes: Sequence[EpisodeMeans]) -> None:

@@ -29,11 +29,11 @@ from typing import Literal, NamedTuple
 from zpala.gossip.messages import (
     RETURNS,
     UNDECIDED,
+    BatchRoundStatus,
     DownMessage,
     EnvArgsUpdate,
-    LogId,
+    ExperienceLogId,
     ProcessProgress,
-    RoundStatus,
     UpMessage,
 )
 
@@ -43,7 +43,7 @@ LogLevel = Literal["debug", "info", "warning", "error"]
 class TransitionChunk(NamedTuple):
     """Consecutive RL transitions of one process's experience log, from the offset ``first`` on."""
 
-    log: LogId
+    log: ExperienceLogId
     first: int
     data: bytes
 
@@ -105,7 +105,7 @@ class ClusterView:
     """
 
     eligible: tuple[int, ...] = ()  # the ranks that the learner may wait for; see ``staleness``
-    rounds: tuple[tuple[int, RoundStatus], ...] = ()  # the rank and round status of every other live node
+    rounds: tuple[tuple[int, BatchRoundStatus], ...] = ()  # the rank and round status of every other live node
     leading: int = -1  # the highest version of a reachable neighbour that learns
     round_trip_s: float = 0.0  # the mean round-trip time of a request for transitions
     live: int = 0  # the number of other live nodes in this run
@@ -166,7 +166,7 @@ class CaptureState:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Drained:
+class LeftRun:
     """Tells the learner that this node has left the run, so that no more averaging deltas follow.
 
     With the ``reason`` "drained", the final averaging has converged, and the learner has applied all its deltas.
@@ -177,7 +177,7 @@ class Drained:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Fatal:
+class ExitWithError:
     """Tells the learner to exit with ``exit_code``. ``text`` is one paragraph for the user."""
 
     exit_code: int
@@ -193,8 +193,8 @@ ToLearnerEvent = (
     | ClusterView
     | RunStepCounts
     | CaptureState
-    | Drained
-    | Fatal
+    | LeftRun
+    | ExitWithError
 )
 
 # ---- from the learner ----------------------------------------------------------------------------
@@ -279,12 +279,12 @@ class ToLearner:
 
 
 @dataclass(frozen=True, slots=True)
-class LogMessage:
+class WriteLogLine:
     level: LogLevel
     text: str
 
 
-Action = SendRequest | SendReply | Connect | Disconnect | Terminate | ToLearner | LogMessage
+Action = SendRequest | SendReply | Connect | Disconnect | Terminate | ToLearner | WriteLogLine
 
 
 class Outbox(list[Action]):
@@ -294,7 +294,7 @@ class Outbox(list[Action]):
         self.append(ToLearner(event))
 
     def log(self, level: LogLevel, text: str) -> None:
-        self.append(LogMessage(level, text))
+        self.append(WriteLogLine(level, text))
 
     def take(self) -> list[Action]:
         actions = list(self)

@@ -28,11 +28,11 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from zpala.gossip.events import ApplyAveragingDelta, Payload
-from zpala.gossip.membership import Member, NodeState
+from zpala.gossip.membership import LocalNodeState, Member
 from zpala.gossip.messages import ExchangeData, ExchangeDone, ExchangeId, ExchangeOffer
 from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.phases import ENDED, EXITING
-from zpala.gossip.snapshots import BufferPool, ShadowParameters, Snapshot, SnapshotComparator
+from zpala.gossip.snapshots import BufferPool, ProjectedParameters, Snapshot, SnapshotComparator
 
 DURATIONS_KEPT = 64  # The number of recent exchanges whose durations are kept.
 FIRST_DURATION_S = 0.01  # The assumed median duration before the first exchange.
@@ -69,10 +69,12 @@ class Exchange:
     unconfirmed: bool = False  # whether this side aborted although the peer may have committed
 
 
-class Exchanges:
+class ExchangeCoordinator:
     """Averages this node's parameters with those of peers, in one exchange at a time."""
 
-    def __init__(self, node: NodeState, schema: ParameterLayout, pool: BufferPool, shadow: ShadowParameters) -> None:
+    def __init__(
+        self, node: LocalNodeState, schema: ParameterLayout, pool: BufferPool, shadow: ProjectedParameters
+    ) -> None:
         self.current: Exchange | None = None
         # ``PartnerSelector`` sets this callback. It is called for every ended exchange, after the buffers are released.
         self.ended: Callable[[Exchange, float], None] = lambda exchange, now: None

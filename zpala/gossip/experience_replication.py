@@ -5,7 +5,7 @@ is a high-water mark that says which transitions a node has. Every node sends it
 high-water marks (LOGS), and pulls missing transitions from a random neighbour that is ahead (STEPS_REQ,
 STEPS_DATA). So a transition spreads in any topology, arrives only once, and outlives the node that collected it.
 
-The digests also spread each node's ``RoundStatus``. Replication doesn't depend on the learner, so a node whose
+The digests also spread each node's ``BatchRoundStatus``. Replication doesn't depend on the learner, so a node whose
 learner is slow or hangs still relays between its neighbours.
 """
 
@@ -16,14 +16,14 @@ from dataclasses import dataclass
 from itertools import islice
 
 from zpala.gossip.events import Payload, TransitionChunk, TransitionsArrived
-from zpala.gossip.membership import Member, NodeState
+from zpala.gossip.membership import LocalNodeState, Member
 from zpala.gossip.messages import (
     ENTRIES_SENT_MAX,
-    LogDigest,
-    LogId,
-    LogLength,
-    RoundEntry,
-    RoundStatus,
+    BatchRoundEntry,
+    BatchRoundStatus,
+    ExperienceLogDigest,
+    ExperienceLogId,
+    ExperienceLogLength,
     TransitionsData,
     TransitionsRequest,
 )
@@ -41,31 +41,33 @@ _SMOOTHING = 0.2  # The weight of a new round-trip time in the moving average.
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    log: LogId
+    log: ExperienceLogId
     session: int
     sent_at: float
     length: int  # the peer's announced high-water mark of the log when the request was sent
 
 
-class LogReplicator:
+class ExperienceReplicator:
     """Replicates experience logs, the append-only sequences of the transitions that each process has collected.
 
     It pulls missing transitions from peers, serves them the stored ones, and notifies the learner of new ones.
     """
 
-    def __init__(self, node: NodeState, store: TransitionStore) -> None:
+    def __init__(self, node: LocalNodeState, store: TransitionStore) -> None:
         self.round_trip_s = 0.0  # a moving average over requests, or 0 before the first
         self._node = node
         self._store = store
-        self._known: dict[LogId, None] = {}  # the logs in the store, in round-robin order for ``on_heartbeat``
+        # the logs in the store, in round-robin order for ``on_heartbeat``
+        self._known: dict[ExperienceLogId, None] = {}
         self._requests: dict[Member, _Request] = {}  # At most one request per peer is in flight.
         self._has_undelivered = False
         self._learner_is_ready = True  # The learner acknowledges each notification, so that none pile up if it hangs.
         self._catching_up_until: float | None = math.inf  # the deadline of the initial catch-up; None once it is over
-        self._reached: set[LogId] = set()  # the logs that were fetched up to their high-water mark during catch-up
+        # the logs that were fetched up to their high-water mark during catch-up
+        self._reached: set[ExperienceLogId] = set()
         # The logs to announce in the next digests. A dictionary keeps its order, so a seed always gives the same
         # messages.
-        self._unannounced: dict[LogId, None] = {}
+        self._unannounced: dict[ExperienceLogId, None] = {}
         self._has_changes = False
         self._digest_sent_at = -math.inf
         self._has_distant_nodes = False
@@ -77,7 +79,9 @@ class LogReplicator:
         return min([digest_at, *(request.sent_at + timeout_s for request in self._requests.values())])
 
     def on_heartbeat(self, has_distant_nodes: bool) -> None:
-        """Schedules some experience logs' lengths to be sent to the peers again, in case a ``LogDigest`` was lost."""
+        """Schedules some experience logs' lengths to be sent to the peers again, in case a ``ExperienceLogDigest`` was
+        lost.
+        """
         for log in list(islice(self._known, ENTRIES_SENT_MAX // 2)):
             self._known[log] = self._known.pop(log)  # The logs take turns.
             self._unannounced[log] = None
@@ -86,17 +90,18 @@ class LogReplicator:
 
     # ---- from the learner ------------------------------------------------------------------------
 
-    def on_round(self, own_round: RoundStatus) -> None:
-        """Schedules an anti-entropy digest with the learner's ``RoundStatus`` and the new length of its experience log.
+    def on_round(self, own_round: BatchRoundStatus) -> None:
+        """Schedules an anti-entropy digest with the learner's ``BatchRoundStatus`` and the new length of its experience
+        log.
 
         The first call announces all stored experience logs, because the learner may have loaded some from disk.
         """
         node = self._node
         earlier = node.rounds.get(node.rank)
-        for log in self._store.lengths() if earlier is None else [LogId(node.rank, own_round.log)]:
+        for log in self._store.lengths() if earlier is None else [ExperienceLogId(node.rank, own_round.log)]:
             self._note_growth(log)
         serial = 0 if earlier is None else earlier.serial + 1
-        node.rounds[node.rank] = RoundEntry(node.rank, node.incarnation, serial, own_round)
+        node.rounds[node.rank] = BatchRoundEntry(node.rank, node.incarnation, serial, own_round)
         self._has_changes = True
 
     def on_taken(self) -> None:
@@ -104,7 +109,7 @@ class LogReplicator:
 
     # ---- from peers ------------------------------------------------------------------------------
 
-    def on_digest(self, member: Member, digest: LogDigest, now: float) -> None:
+    def on_digest(self, member: Member, digest: ExperienceLogDigest, now: float) -> None:
         node = self._node
         if digest.has_distant_nodes:
             self._relays_until = now + node.settings.dead_s
@@ -166,7 +171,9 @@ class LogReplicator:
     # ---- after every event -----------------------------------------------------------------------
 
     def advance(self, now: float) -> None:
-        """Requests missing transitions, notifies the learner of received ones, and sends a ``LogDigest`` if due."""
+        """Requests missing transitions, notifies the learner of received ones, and sends a ``ExperienceLogDigest`` if
+        due.
+        """
         self._ask(now)
         self._deliver(now)
         if self._has_changes and now >= self._digest_sent_at + DIGEST_INTERVAL_S:
@@ -208,14 +215,17 @@ class LogReplicator:
     def _lacks_steps_of(self, member: Member) -> bool:
         """Returns whether this node has yet to catch up with the peer's experience logs.
 
-        The peer's first ``LogDigest`` gives the total length of all its logs, even of those not announced yet.
+        The peer's first ``ExperienceLogDigest`` gives the total length of all its logs, even of those not announced
+        yet.
         """
         total = member.first_total
         return total is None or total > self._store.total or not self._reached.issuperset(member.ahead)
 
     def _send_digest(self, now: float) -> None:
         node = self._node
-        lengths = tuple(LogLength(log, self._store.length(log)) for log in islice(self._unannounced, ENTRIES_SENT_MAX))
+        lengths = tuple(
+            ExperienceLogLength(log, self._store.length(log)) for log in islice(self._unannounced, ENTRIES_SENT_MAX)
+        )
         for log, _ in lengths:
             del self._unannounced[log]
         rounds = [node.rounds[node.rank]] if node.rank in node.rounds else []
@@ -225,7 +235,7 @@ class LogReplicator:
         self._has_changes = bool(self._unannounced)
         self._digest_sent_at = now
         for member in node.members:
-            digest = LogDigest(
+            digest = ExperienceLogDigest(
                 session=member.session_out,
                 run_id=node.run_id,
                 rounds=tuple(rounds),
@@ -237,7 +247,7 @@ class LogReplicator:
 
     # ---- the logs --------------------------------------------------------------------------------
 
-    def _accepts(self, log: LogId) -> bool:
+    def _accepts(self, log: ExperienceLogId) -> bool:
         """Returns whether this node accepts a peer's transitions for the experience log ``log``.
 
         It rejects those for the log that it writes itself, and for a new log if it already stores ``LOGS_MAX`` logs.
@@ -245,7 +255,7 @@ class LogReplicator:
         is_own = log == (self._node.rank, self._node.round.log)
         return not is_own and (log in self._known or len(self._known) < LOGS_MAX)
 
-    def _note_growth(self, log: LogId) -> None:
+    def _note_growth(self, log: ExperienceLogId) -> None:
         if log not in self._known and len(self._known) == LOGS_MAX - 1:
             text = (
                 f"nodes of this run have started {LOGS_MAX:,} times, so this node ignores the steps of peers that "

@@ -24,22 +24,22 @@ from collections import Counter, deque
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from zpala.gossip.episode_statistics import ClusterEpisodes
+from zpala.gossip.episode_statistics import ClusterEpisodeMeans
 from zpala.gossip.events import ClusterView, RunStepCounts
-from zpala.gossip.exchange import Exchanges
-from zpala.gossip.experience_replication import FIRST_ROUND_TRIP_S, LogReplicator
+from zpala.gossip.exchange import ExchangeCoordinator
+from zpala.gossip.experience_replication import FIRST_ROUND_TRIP_S, ExperienceReplicator
 from zpala.gossip.failure_detector import FailureDetector
-from zpala.gossip.membership import NodeState
+from zpala.gossip.membership import LocalNodeState
 from zpala.gossip.messages import (
     AGE_UNIT_S,
     AGE_UNKNOWN,
     COUNT_MAX,
     ENTRIES_SENT_MAX,
     UNDECIDED,
+    BatchRoundStatus,
     EnvArgsUpdate,
     Heartbeat,
     ProcessEntry,
-    RoundStatus,
 )
 from zpala.gossip.phases import ACTIVE, COMMITTED, COPYING, EXITING, TRANSITIONS, Phase
 
@@ -64,7 +64,9 @@ class ProcessTable:
     It also aggregates the cluster's env_steps and episode statistics.
     """
 
-    def __init__(self, node: NodeState, detector: FailureDetector, budget: int, resumed: RunStepCounts | None) -> None:
+    def __init__(
+        self, node: LocalNodeState, detector: FailureDetector, budget: int, resumed: RunStepCounts | None
+    ) -> None:
         self.budget = budget
         self.decision = UNDECIDED
         self.total = 0  # the cluster's known env_steps, a lower bound on the true number
@@ -233,10 +235,10 @@ class ProcessTable:
         refusals = sorted(self._node.refused_at.items())
         return tuple(rank for rank, refused_at in refusals if self._heard_at(rank) <= refused_at)
 
-    def episodes(self, now: float) -> ClusterEpisodes:
+    def episodes(self, now: float) -> ClusterEpisodeMeans:
         """Returns the means over the last episodes of all live nodes that are training or have finished training."""
         means = [entry.episodes for entry in self.detector.live(self._node.in_run(), now) if entry.phase in ACTIVE]
-        return ClusterEpisodes([self._node.progress.episodes, *means])
+        return ClusterEpisodeMeans([self._node.progress.episodes, *means])
 
     def all_have_episodes(self, now: float) -> bool:
         """Returns whether every live node, even one about to join, has reported an episode."""
@@ -280,17 +282,19 @@ class _Urgent(NamedTuple):
     eligible: tuple[int, ...] = ()
     neighbours_live: int = 0
     joining: int = 0
-    rounds: tuple[tuple[int, RoundStatus], ...] = ()
+    rounds: tuple[tuple[int, BatchRoundStatus], ...] = ()
     leading: int = -1
 
 
 class Heartbeats:
     """Sends heartbeats to the connected peers, and the cluster's state to the learner."""
 
-    def __init__(self, node: NodeState, known: ProcessTable, exchanges: Exchanges, logs: LogReplicator) -> None:
+    def __init__(
+        self, node: LocalNodeState, known: ProcessTable, exchanges: ExchangeCoordinator, logs: ExperienceReplicator
+    ) -> None:
         self.due_at = math.inf
         self._sent_urgent = _Urgent()
-        self.announced: tuple[object, ...] = ()  # the ``NodeState.announcement`` of the last heartbeat
+        self.announced: tuple[object, ...] = ()  # the ``LocalNodeState.announcement`` of the last heartbeat
         self._trained_until = -math.inf  # the time of the last heartbeat before the end of the run
         self._logs = logs
         self._node = node

@@ -1,6 +1,6 @@
 """The sessions and progress of this node and its peers.
 
-This module runs in the proxy thread. ``NodeState`` is the state that all components of the protocol share.
+This module runs in the proxy thread. ``LocalNodeState`` is the state that all components of the protocol share.
 ``Membership`` lists the peers: the nodes that ``overlay_repair`` has dialled, and those that have connected to this
 node. While no node is missing, the peers are this node's neighbours in the topology.
 
@@ -19,9 +19,9 @@ from dataclasses import dataclass, field, fields
 from enum import StrEnum
 
 from zpala.gossip import messages as m
-from zpala.gossip.events import Fatal, Outbox, Payload, SendReply, SendRequest
+from zpala.gossip.events import ExitWithError, Outbox, Payload, SendReply, SendRequest
 from zpala.gossip.hosts import Host, HostList
-from zpala.gossip.phases import ACTIVE, COMMITTED, ENDED, LEARNING, TRANSITIONS, Phase, Trigger
+from zpala.gossip.phases import ACTIVE, COMMITTED, ENDED, LEARNING, TRANSITIONS, Phase, PhaseTrigger
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
 
 # The first updates may take long because of compilation. Before a learner has made this many, it
@@ -76,7 +76,7 @@ class PeerProcessState:
     has_converged: bool = False  # whether the peer's final parameters are known to be near this node's
     has_drained: bool = False  # whether the peer has left after the final averaging
     # The peer's high-water mark for each log in which it is ahead of this node.
-    ahead: dict[m.LogId, int] = field(default_factory=dict)
+    ahead: dict[m.ExperienceLogId, int] = field(default_factory=dict)
     first_total: int | None = None  # the sum of the peer's high-water marks in its first digest
 
 
@@ -271,7 +271,7 @@ class Membership:
 
 
 @dataclass(slots=True, kw_only=True)
-class NodeState:
+class LocalNodeState:
     """The state of this node and its run, which all components of the protocol read and write."""
 
     rank: int
@@ -292,7 +292,7 @@ class NodeState:
     learner_waits: bool = False  # whether the learner is at its staleness limit
     has_extra_state: bool = False  # whether a state transfer has extra state besides the vectors
     shares_steps: bool = False  # whether the nodes share their transitions; see ``log_replication``
-    rounds: dict[int, m.RoundEntry] = field(default_factory=dict)  # the latest round status of each rank
+    rounds: dict[int, m.BatchRoundEntry] = field(default_factory=dict)  # the latest round status of each rank
     unknown_until: float = -math.inf  # Until then, this node starts no run, because a peer's hosts.txt lacks it.
     # The time of each rank's last configuration mismatch or conflict of run ids.
     refused_at: dict[int, float] = field(default_factory=dict)
@@ -319,8 +319,8 @@ class NodeState:
         return self.active and self.settings.enabled and self.progress.learns
 
     @property
-    def round(self) -> m.RoundStatus:
-        return self.rounds[self.rank].round if self.rank in self.rounds else m.RoundStatus()
+    def round(self) -> m.BatchRoundStatus:
+        return self.rounds[self.rank].round if self.rank in self.rounds else m.BatchRoundStatus()
 
     @property
     def is_learning(self) -> bool:
@@ -331,7 +331,7 @@ class NodeState:
         """This node's phase, run id, finish reason and whether it learns. A change triggers an immediate heartbeat."""
         return self.phase, self.run_id, self.finish_reason, self.progress.learns
 
-    def fire(self, trigger: Trigger, now: float) -> bool:
+    def fire(self, trigger: PhaseTrigger, now: float) -> bool:
         """Moves this node to the lifecycle phase that ``TRANSITIONS`` lists for ``trigger``; returns False if none."""
         if trigger not in TRANSITIONS[self.phase]:
             return False
@@ -361,9 +361,9 @@ class NodeState:
 
     def fail(self, exit_code: int, text: str) -> None:
         """Stops this node: tells its peers, and makes its learner exit with the error ``text``."""
-        if self.fire(Trigger.FATAL_ERROR, self.since):  # No timeout counts from the start of HALTED.
+        if self.fire(PhaseTrigger.FATAL_ERROR, self.since):  # No timeout counts from the start of HALTED.
             self.leave("fatal")
-            self.out.learner(Fatal(exit_code=exit_code, text=text))
+            self.out.learner(ExitWithError(exit_code=exit_code, text=text))
 
     def reported_state(self) -> m.ReportedState:
         return m.ReportedState(
@@ -415,7 +415,7 @@ class NodeState:
             return ()
         return tuple(peer.rank for peer in self.in_run() if self.members.may_wait_for(peer, now))
 
-    def round_of(self, member: Member) -> m.RoundStatus | None:
+    def round_of(self, member: Member) -> m.BatchRoundStatus | None:
         """Returns the peer's last reported progress in collecting the next update's transitions, if any.
 
         Reports from before the peer's last restart don't count.
@@ -424,8 +424,8 @@ class NodeState:
         return entry.round if entry is not None and entry.incarnation == member.incarnation else None
 
     def version_of(self, member: Member) -> int:
-        """Returns the peer's latest known model version, from its last heartbeat or its ``RoundStatus``."""
-        return max(member.reported_state.version, (self.round_of(member) or m.RoundStatus()).learned)
+        """Returns the peer's latest known model version, from its last heartbeat or its ``BatchRoundStatus``."""
+        return max(member.reported_state.version, (self.round_of(member) or m.BatchRoundStatus()).learned)
 
     def can_average(self, version: int, other_version: int) -> bool:
         """Returns whether models with these versions may be averaged; always True unless the nodes share transitions.

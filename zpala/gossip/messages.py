@@ -186,25 +186,25 @@ class EnvArgsUpdate(NamedTuple):
 UNDECIDED = EnvArgsUpdate()
 
 
-class LogId(NamedTuple):
+class ExperienceLogId(NamedTuple):
     """Identifies one process's log of collected transitions by the node's rank, and a number that is new each start."""
 
     rank: Rank
     number: Count
 
 
-class LogLength(NamedTuple):
-    log: LogId
+class ExperienceLogLength(NamedTuple):
+    log: ExperienceLogId
     length: Count  # the high-water mark: the number of transitions in the log, including evicted ones
 
 
-class RoundStatus(NamedTuple):
+class BatchRoundStatus(NamedTuple):
     """A node's progress in collecting the transitions for the next model update; see ``experience/strategies/``.
 
     In a *round*, the nodes together collect the transitions for one update.
     """
 
-    log: Count = 0  # the ``LogId.number`` of the experience log that the node writes
+    log: Count = 0  # the ``ExperienceLogId.number`` of the experience log that the node writes
     slots: SlotCount = 0
     learned: Count = 0  # the env_steps that the node's model has learned from
     size: Count = 0  # the env_steps per round
@@ -212,8 +212,8 @@ class RoundStatus(NamedTuple):
     closed_at: Count = 0  # the length of the node's log when it closed that round
 
 
-class RoundEntry(NamedTuple):
-    """One process's progress in collecting the next update's transitions, as a ``LogDigest`` relays it.
+class BatchRoundEntry(NamedTuple):
+    """One process's progress in collecting the next update's transitions, as a ``ExperienceLogDigest`` relays it.
 
     Of a process's entries, the one with the higher ``serial`` is newer.
     """
@@ -221,7 +221,7 @@ class RoundEntry(NamedTuple):
     rank: Rank
     incarnation: Count
     serial: Count
-    round: RoundStatus
+    round: BatchRoundStatus
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -351,13 +351,15 @@ class StateData:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LogDigest:
-    """An anti-entropy digest: the lengths of some of the sender's experience logs, and the nodes' ``RoundStatus``."""
+class ExperienceLogDigest:
+    """An anti-entropy digest: the lengths of some of the sender's experience logs, and the nodes'
+    ``BatchRoundStatus``.
+    """
 
     session: Count
     run_id: RunId
-    rounds: Annotated[tuple[RoundEntry, ...], Field(max_length=ENTRIES_SENT_MAX)]
-    lengths: Annotated[tuple[LogLength, ...], Field(max_length=ENTRIES_SENT_MAX)]
+    rounds: Annotated[tuple[BatchRoundEntry, ...], Field(max_length=ENTRIES_SENT_MAX)]
+    lengths: Annotated[tuple[ExperienceLogLength, ...], Field(max_length=ENTRIES_SENT_MAX)]
     total: Count  # the sum of the high-water marks of all the sender's logs
     # If some nodes aren't the sender's neighbours, the receiver must relay their updates.
     has_distant_nodes: bool = False
@@ -368,7 +370,7 @@ class TransitionsRequest:
     """Asks a neighbour for the transitions of an experience log, from the offset ``first`` on."""
 
     session: Count
-    log: LogId
+    log: ExperienceLogId
     first: Count
 
 
@@ -380,7 +382,7 @@ class TransitionsData:
     """
 
     session: Count
-    log: LogId
+    log: ExperienceLogId
     first: Count
     checksum: Count
 
@@ -428,6 +430,8 @@ class Status:
     returns: dict[Word, Finite] = field(default_factory=dict)  # the node's last logged returns, by metric name
 
 
-UpMessage = Hello | Heartbeat | ExchangeOffer | StateRequest | StatusQuery | Stop | LogDigest | TransitionsRequest
+UpMessage = (
+    Hello | Heartbeat | ExchangeOffer | StateRequest | StatusQuery | Stop | ExperienceLogDigest | TransitionsRequest
+)
 DownMessage = Welcome | Reject | ExchangeData | ExchangeDone | StateData | Leave | Status | TransitionsData
 Message = UpMessage | DownMessage

@@ -13,9 +13,9 @@ does.
 from __future__ import annotations
 
 from zpala.errors import list_names
-from zpala.gossip.exchange import Exchanges
+from zpala.gossip.exchange import ExchangeCoordinator
 from zpala.gossip.failure_detector import FailureDetector
-from zpala.gossip.membership import Liveness, Member, NodeState
+from zpala.gossip.membership import Liveness, LocalNodeState, Member
 from zpala.gossip.messages import UNNEEDED, Leave
 from zpala.gossip.phases import EXITING
 from zpala.gossip.sessions import Sessions
@@ -29,11 +29,11 @@ class OverlayRepair:
 
     def __init__(
         self,
-        node: NodeState,
+        node: LocalNodeState,
         topology: Topology,
         detector: FailureDetector,
         sessions: Sessions,
-        exchanges: Exchanges,
+        exchanges: ExchangeCoordinator,
         joiner: Joiner,
     ) -> None:
         self._node = node

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import math
 
-from zpala.gossip.exchange import CONNECTION, TIMEOUT, Exchange, Exchanges
-from zpala.gossip.membership import Member, NodeState
+from zpala.gossip.exchange import CONNECTION, TIMEOUT, Exchange, ExchangeCoordinator
+from zpala.gossip.membership import LocalNodeState, Member
 from zpala.gossip.phases import ACTIVE, ENDED
 from zpala.gossip.startup import Startup
 
@@ -55,7 +55,7 @@ class PartnerSelector:
     After a failure, it backs off, quarantines the peer, or makes this node load the peer's training state.
     """
 
-    def __init__(self, node: NodeState, exchanges: Exchanges, startup: Startup) -> None:
+    def __init__(self, node: LocalNodeState, exchanges: ExchangeCoordinator, startup: Startup) -> None:
         self.due_at = math.inf  # The time to call ``offer`` again, if no event comes before.
         self.pacing = OfferRateLimit(node.settings.max_share)
         self._node = node

@@ -1,7 +1,7 @@
 """The state machine of a node: its phases, and all transitions between them.
 
 A node is in exactly one ``Phase``, and reports it to its peers in every heartbeat. The other
-modules detect a ``Trigger`` and pass it to ``NodeState.fire``, which looks the next phase up in
+modules detect a ``PhaseTrigger`` and pass it to ``LocalNodeState.fire``, which looks the next phase up in
 ``TRANSITIONS``. Nothing else changes the phase. A trigger that the current phase doesn't list is
 ignored, because the learner's replies and the peers' messages may arrive late.
 
@@ -51,7 +51,7 @@ class Phase(StrEnum):
     HALTED = "halted"  # It has sent LEAVE to its peers, and its learner exits with an error.
 
 
-class Trigger(Enum):
+class PhaseTrigger(Enum):
     """An event that moves a node from one ``Phase`` to another. The values label the arrows of the manual's diagram."""
 
     # ``startup`` fires these.
@@ -69,47 +69,47 @@ class Trigger(Enum):
     DRAIN_TIMEOUT = "the final averaging has timed out"
     STOP_REQUESTED = "this node alone is stopped, for example by a signal"
     EXCHANGE_ENDED = "no exchange is open, or the wait for it has timed out"
-    # ``NodeState.fail`` fires this.
+    # ``LocalNodeState.fail`` fires this.
     FATAL_ERROR = "its settings, run or rank conflict with a peer's"
 
 
-_INTERRUPTIONS = {Trigger.STOP_REQUESTED: Phase.STOPPING, Trigger.FATAL_ERROR: Phase.HALTED}
+_INTERRUPTIONS = {PhaseTrigger.STOP_REQUESTED: Phase.STOPPING, PhaseTrigger.FATAL_ERROR: Phase.HALTED}
 
-TRANSITIONS: dict[Phase, dict[Trigger, Phase]] = {
+TRANSITIONS: dict[Phase, dict[PhaseTrigger, Phase]] = {
     Phase.WAITING: {
-        Trigger.RUN_STARTED: Phase.RUNNING,
-        Trigger.RUN_FOUND: Phase.JOINING,
+        PhaseTrigger.RUN_STARTED: Phase.RUNNING,
+        PhaseTrigger.RUN_FOUND: Phase.JOINING,
         **_INTERRUPTIONS,
     },
     Phase.JOINING: {
-        Trigger.STATE_LOADED: Phase.RUNNING,
-        Trigger.DONORS_LOST: Phase.WAITING,
+        PhaseTrigger.STATE_LOADED: Phase.RUNNING,
+        PhaseTrigger.DONORS_LOST: Phase.WAITING,
         **_INTERRUPTIONS,
     },
     Phase.RUNNING: {
-        Trigger.LEARNER_FINISHED: Phase.FINISHED,
-        Trigger.STATE_OUTDATED: Phase.REJOINING,
+        PhaseTrigger.LEARNER_FINISHED: Phase.FINISHED,
+        PhaseTrigger.STATE_OUTDATED: Phase.REJOINING,
         **_INTERRUPTIONS,
     },
     Phase.REJOINING: {
-        Trigger.STATE_LOADED: Phase.RUNNING,
-        Trigger.COPY_CANCELLED: Phase.RUNNING,
+        PhaseTrigger.STATE_LOADED: Phase.RUNNING,
+        PhaseTrigger.COPY_CANCELLED: Phase.RUNNING,
         **_INTERRUPTIONS,
     },
     Phase.FINISHED: {
-        Trigger.CONVERGED: Phase.DRAINED,
-        Trigger.DRAIN_TIMEOUT: Phase.STOPPING,
+        PhaseTrigger.CONVERGED: Phase.DRAINED,
+        PhaseTrigger.DRAIN_TIMEOUT: Phase.STOPPING,
         **_INTERRUPTIONS,
     },
     Phase.DRAINED: {
-        Trigger.ALL_DRAINED: Phase.LEAVING,
-        Trigger.CONVERGENCE_LOST: Phase.FINISHED,
-        Trigger.DRAIN_TIMEOUT: Phase.STOPPING,
+        PhaseTrigger.ALL_DRAINED: Phase.LEAVING,
+        PhaseTrigger.CONVERGENCE_LOST: Phase.FINISHED,
+        PhaseTrigger.DRAIN_TIMEOUT: Phase.STOPPING,
         **_INTERRUPTIONS,
     },
     Phase.STOPPING: {
-        Trigger.EXCHANGE_ENDED: Phase.LEAVING,
-        Trigger.FATAL_ERROR: Phase.HALTED,
+        PhaseTrigger.EXCHANGE_ENDED: Phase.LEAVING,
+        PhaseTrigger.FATAL_ERROR: Phase.HALTED,
     },
     Phase.LEAVING: {},
     Phase.HALTED: {},

@@ -2,7 +2,7 @@
 
 The protocol has no sockets, threads or clock, so it is deterministic. ``transport/proxy.py`` runs it with real
 sockets and time, and ``tests/sim`` with simulated ones. This module dispatches each event to the component that
-handles it, and then lets all components react to the changes. The components share one ``NodeState``.
+handles it, and then lets all components react to the changes. The components share one ``LocalNodeState``.
 
 The proxy makes these calls, and carries out the actions that each returns, in their order:
 
@@ -33,19 +33,19 @@ from zpala.gossip.events import (
     StateCaptured,
     Terminate,
 )
-from zpala.gossip.exchange import Exchanges
-from zpala.gossip.experience_replication import PAYLOAD_BYTES, LogReplicator
+from zpala.gossip.exchange import ExchangeCoordinator
+from zpala.gossip.experience_replication import PAYLOAD_BYTES, ExperienceReplicator
 from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.heartbeats import Heartbeats, ProcessTable
 from zpala.gossip.hosts import HostList
-from zpala.gossip.membership import WARM_UPDATES, Liveness, Member, Membership, NodeState
+from zpala.gossip.membership import WARM_UPDATES, Liveness, LocalNodeState, Member, Membership
 from zpala.gossip.overlay_repair import OverlayRepair
 from zpala.gossip.partners import PartnerSelector
-from zpala.gossip.phases import ENDED, EXITING, FINAL, LEARNING, Phase, Trigger
+from zpala.gossip.phases import ENDED, EXITING, FINAL, LEARNING, Phase, PhaseTrigger
 from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions, TransferBuffers
 from zpala.gossip.sessions import Sessions
 from zpala.gossip.shutdown import Shutdown
-from zpala.gossip.snapshots import BufferPool, ShadowParameters
+from zpala.gossip.snapshots import BufferPool, ProjectedParameters
 from zpala.gossip.startup import Startup
 from zpala.gossip.state_transfer import Donor, Joiner
 from zpala.gossip.topology import Topology
@@ -75,7 +75,7 @@ class Protocol:
         now: float,
         stoppable: bool = False,
     ) -> None:
-        node = self._node = NodeState(
+        node = self._node = LocalNodeState(
             rank=identity.rank,
             hosts=cluster.hosts,
             settings=cluster.settings,
@@ -105,8 +105,8 @@ class Protocol:
         self._lent = -1  # the buffer that is lent to the learner for its next snapshot
 
         self._pool = BufferPool(memory.buffers)
-        self._shadow = ShadowParameters(self._pool)
-        self._exchanges = Exchanges(node, memory.schema, self._pool, self._shadow)
+        self._shadow = ProjectedParameters(self._pool)
+        self._exchanges = ExchangeCoordinator(node, memory.schema, self._pool, self._shadow)
         detector = self._detector = FailureDetector(node.members, node.settings)
         known = self._known = ProcessTable(node, detector, goal.budget, history.resumed)
         self._joiner = Joiner(node, memory.state_parts)
@@ -117,7 +117,7 @@ class Protocol:
             node, cluster.topology, detector, self._sessions, self._exchanges, self._joiner
         )
         self._partners = PartnerSelector(node, self._exchanges, self._startup)
-        self._logs = LogReplicator(node, cluster.store or TransitionStore(1, 1))
+        self._logs = ExperienceReplicator(node, cluster.store or TransitionStore(1, 1))
         self._heartbeats = Heartbeats(node, known, self._exchanges, self._logs)
         self._shutdown = Shutdown(node, known, self._exchanges, self._heartbeats, self._shadow, goal)
 
@@ -373,7 +373,7 @@ class Protocol:
                 self._exchanges.on_offer(member, message, now)
             case m.StateRequest() if node.active:
                 self._donor.on_request(member, message, now)
-            case m.LogDigest() if node.shares_steps and message.run_id == node.run_id:
+            case m.ExperienceLogDigest() if node.shares_steps and message.run_id == node.run_id:
                 self._logs.on_digest(member, message, now)
             case m.TransitionsRequest():
                 self._logs.on_request(member, message)
@@ -581,7 +581,7 @@ class Protocol:
         self._begin_event(now)
         return self._advance(now)
 
-    def on_round(self, own_round: m.RoundStatus, now: float) -> list[Action]:
+    def on_round(self, own_round: m.BatchRoundStatus, now: float) -> list[Action]:
         """Announces the learner's new transitions to all nodes, and its progress towards the next update's batch."""
         if self._begin_event(now):
             self._logs.on_round(own_round)
@@ -621,7 +621,7 @@ class Protocol:
     def on_finished(self, reason: str, now: float) -> list[Action]:
         """Begins the drain (the final averaging) after the learner's last update. The other nodes finish, too.
 
-        The learner continues to apply averaging deltas and to publish its parameters, until it gets ``Drained``.
+        The learner continues to apply averaging deltas and to publish its parameters, until it gets ``LeftRun``.
         """
         if self._begin_event(now):
             self._startup.stay(now)
@@ -644,5 +644,5 @@ class Protocol:
     def on_stop(self, now: float) -> list[Action]:
         """Makes this node leave the run within about a second. The other nodes continue."""
         if self._begin_event(now):
-            self._shutdown.stop(Trigger.STOP_REQUESTED, "leave", now)
+            self._shutdown.stop(PhaseTrigger.STOP_REQUESTED, "leave", now)
         return self._advance(now)

@@ -20,9 +20,9 @@ from dataclasses import replace
 from zpala.errors import ExitCode
 from zpala.gossip.codec import clip
 from zpala.gossip.events import Connect, Disconnect, SendReply, SendRequest
-from zpala.gossip.exchange import Exchanges
+from zpala.gossip.exchange import ExchangeCoordinator
 from zpala.gossip.hosts import HostList, agreed_node_count
-from zpala.gossip.membership import Liveness, Member, NodeState
+from zpala.gossip.membership import Liveness, LocalNodeState, Member
 from zpala.gossip.messages import WORD_MAX, Hello, Reject, Welcome
 from zpala.gossip.phases import ACTIVE
 from zpala.gossip.protocol_arguments import ClusterSpec
@@ -48,7 +48,9 @@ REFUSALS = ("config_mismatch", "other_run")  # These rejections show that the pe
 class Sessions:
     """Connects this node to its peers by a handshake that checks keys, settings and the run id."""
 
-    def __init__(self, node: NodeState, cluster: ClusterSpec, exchanges: Exchanges, startup: Startup) -> None:
+    def __init__(
+        self, node: LocalNodeState, cluster: ClusterSpec, exchanges: ExchangeCoordinator, startup: Startup
+    ) -> None:
         self.config_fingerprint = dict(cluster.config_fingerprint)
         self._node = node
         self._counters = node.counters

@@ -10,15 +10,15 @@ from __future__ import annotations
 import math
 
 from zpala.gossip.episode_statistics import CRASHED_MAX
-from zpala.gossip.events import Drained
-from zpala.gossip.exchange import Exchanges
+from zpala.gossip.events import LeftRun
+from zpala.gossip.exchange import ExchangeCoordinator
 from zpala.gossip.heartbeats import Heartbeats, ProcessTable
-from zpala.gossip.membership import NodeState
+from zpala.gossip.membership import LocalNodeState
 from zpala.gossip.messages import RETURNS, EndReason
-from zpala.gossip.phases import COPYING, ENDED, Phase, Trigger
+from zpala.gossip.phases import COPYING, ENDED, Phase, PhaseTrigger
 from zpala.gossip.protocol_arguments import StopConditions
 from zpala.gossip.settings import DRAIN_S
-from zpala.gossip.snapshots import ShadowParameters
+from zpala.gossip.snapshots import ProjectedParameters
 
 # Targets are not tested until all nodes have reported an episode, or at least this time has passed.
 FIRST_EPISODES_S = 30.0
@@ -30,11 +30,11 @@ class Shutdown:
 
     def __init__(
         self,
-        node: NodeState,
+        node: LocalNodeState,
         known: ProcessTable,
-        exchanges: Exchanges,
+        exchanges: ExchangeCoordinator,
         heartbeats: Heartbeats,
-        shadow: ShadowParameters,
+        shadow: ProjectedParameters,
         goal: StopConditions,
     ) -> None:
         self._node = node
@@ -78,14 +78,14 @@ class Shutdown:
     def finish(self, reason: str, now: float) -> None:
         """Begins the final averaging after the learner's last update. A node that is in no run leaves instead."""
         node = self._node
-        if node.fire(Trigger.LEARNER_FINISHED, now):
+        if node.fire(PhaseTrigger.LEARNER_FINISHED, now):
             node.finish_reason = node.finish_reason or reason
             node.learner_waits = False
             self.due_at = now + DRAIN_S
         elif not node.committed:
-            self.stop(Trigger.STOP_REQUESTED, reason, now)
+            self.stop(PhaseTrigger.STOP_REQUESTED, reason, now)
 
-    def stop(self, trigger: Trigger, reason: str, now: float) -> None:
+    def stop(self, trigger: PhaseTrigger, reason: str, now: float) -> None:
         """Makes only this node leave the run, when its current parameter exchange ends or after ``STOP_S`` seconds."""
         if self._node.fire(trigger, now):
             self.due_at = now + STOP_S
@@ -102,16 +102,16 @@ class Shutdown:
         if node.phase not in ENDED:
             return
         if now >= self.due_at:
-            self.stop(Trigger.DRAIN_TIMEOUT, "timeout", now)
+            self.stop(PhaseTrigger.DRAIN_TIMEOUT, "timeout", now)
             return
         close = not node.settings.enabled or node.has_converged()
         # The node is settled when its last snapshot contains every delta.
         settled = self._exchanges.current is None and not self._shadow.queued
         if not close:
-            node.fire(Trigger.CONVERGENCE_LOST, now)
+            node.fire(PhaseTrigger.CONVERGENCE_LOST, now)
         elif settled:
-            node.fire(Trigger.CONVERGED, now)
-            if self._all_drained(now) and node.fire(Trigger.ALL_DRAINED, now):
+            node.fire(PhaseTrigger.CONVERGED, now)
+            if self._all_drained(now) and node.fire(PhaseTrigger.ALL_DRAINED, now):
                 self._leave("drained", now)
 
     def _all_drained(self, now: float) -> bool:
@@ -137,14 +137,14 @@ class Shutdown:
 
     def check_stop(self, now: float) -> None:
         is_due = self._exchanges.current is None or now >= self.due_at
-        if is_due and self._node.fire(Trigger.EXCHANGE_ENDED, now):
+        if is_due and self._node.fire(PhaseTrigger.EXCHANGE_ENDED, now):
             self._leave(self._stop_reason, now)
 
     def _leave(self, reason: str, now: float) -> None:
         self._exchanges.leave(now)
         self._node.leave(reason)
         self._heartbeats.send_view(now)  # The learner writes its last metrics from this view.
-        self._node.out.learner(Drained(reason=reason))
+        self._node.out.learner(LeftRun(reason=reason))
 
 
 def _reaches(mean: float | None, target: float) -> bool:

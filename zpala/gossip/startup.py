@@ -24,9 +24,9 @@ from zpala.errors import ExitCode
 from zpala.gossip.events import StartTraining
 from zpala.gossip.heartbeats import ProcessTable
 from zpala.gossip.hosts import Host, labels_of
-from zpala.gossip.membership import Member, NodeState
+from zpala.gossip.membership import LocalNodeState, Member
 from zpala.gossip.messages import ProcessEntry, StateData
-from zpala.gossip.phases import ACTIVE, COPYING, LEARNING, Phase, Trigger
+from zpala.gossip.phases import ACTIVE, COPYING, LEARNING, Phase, PhaseTrigger
 from zpala.gossip.protocol_arguments import PriorTraining
 from zpala.gossip.state_transfer import Donor, Joiner
 
@@ -59,7 +59,7 @@ class Startup:
 
     def __init__(
         self,
-        node: NodeState,
+        node: LocalNodeState,
         known: ProcessTable,
         joiner: Joiner,
         donor: Donor,
@@ -127,7 +127,7 @@ class Startup:
             node.out.log("info", f"joining run {run_id.hex()}")
             node.run_id = run_id
             self._was_alone = False
-            node.fire(Trigger.RUN_FOUND, now)
+            node.fire(PhaseTrigger.RUN_FOUND, now)
         elif self._has_enough_nodes(len(seen) + 1, now) and leads(node.rank, node.version, seen):
             connected = {node.rank, *(peer.rank for peer in seen)}
             missing = [host for host in self._expected() if host.rank not in connected]
@@ -169,7 +169,7 @@ class Startup:
         """Starts the run if this node is WAITING, now that the learner has copied its state for joining nodes."""
         if self._node.phase is Phase.REJOINING:
             self._donor.withdraw()  # The capture was requested before this node began to rejoin.
-        elif self._node.fire(Trigger.RUN_STARTED, now):
+        elif self._node.fire(PhaseTrigger.RUN_STARTED, now):
             self._node.run_id = self._own_run_id
             self._node.version = version
             self._node.out.learner(StartTraining())
@@ -184,7 +184,7 @@ class Startup:
         node.out.log("warning", "all other nodes of the run have left: waiting again")
         self._joiner.reset()
         node.run_id = b""
-        node.fire(Trigger.DONORS_LOST, now)
+        node.fire(PhaseTrigger.DONORS_LOST, now)
 
     def _report_earlier_training(self) -> None:
         """Warns if this node joins a run in which its rank has trained before, without resuming from a checkpoint.
@@ -226,7 +226,7 @@ class Startup:
             node.out.learner(StartTraining())
         else:
             node.version = max(node.version, state.version)  # A learner's version never falls.
-        node.fire(Trigger.STATE_LOADED, now)
+        node.fire(PhaseTrigger.STATE_LOADED, now)
 
     # ---- joining again ---------------------------------------------------------------------------
 
@@ -235,7 +235,7 @@ class Startup:
         self._source = source
         self._failures_before = self._node.counters["adoption_failures"]
         self._donor.withdraw()
-        self._node.fire(Trigger.STATE_OUTDATED, now)
+        self._node.fire(PhaseTrigger.STATE_OUTDATED, now)
 
     def _merge(self, now: float) -> None:
         """When a node that has trained alone first finds training peers, loads the most advanced peer's state.
@@ -284,5 +284,5 @@ class Startup:
 
     def stay(self, now: float) -> None:
         """Cancels the download of a peer's training state in the phase REJOINING, so that this node keeps its own."""
-        if self._node.fire(Trigger.COPY_CANCELLED, now):
+        if self._node.fire(PhaseTrigger.COPY_CANCELLED, now):
             self._joiner.reset()

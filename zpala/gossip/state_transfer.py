@@ -20,7 +20,7 @@ import numpy as np
 
 from zpala.gossip.events import CaptureState, LoadPeerState, Payload, StateCaptured
 from zpala.gossip.heartbeats import ProcessTable
-from zpala.gossip.membership import Member, NodeState
+from zpala.gossip.membership import LocalNodeState, Member
 from zpala.gossip.messages import STEPS_MAX, StateData, StateRequest
 from zpala.gossip.snapshots import Vector, checksum
 
@@ -31,7 +31,7 @@ PAUSE_S = 0.4  # The back-off after a failed transfer.
 class Joiner:
     """Downloads a peer's training state (parameters and optimiser state). If that fails, it tries another peer."""
 
-    def __init__(self, node: NodeState, parts: Mapping[str, Vector]) -> None:
+    def __init__(self, node: LocalNodeState, parts: Mapping[str, Vector]) -> None:
         # The header of the last part, from the end of the transfer until the learner has loaded the state; else None.
         self.arrived: StateData | None = None
         self.extra_state = b""  # the extra state of the last complete transfer
@@ -161,7 +161,7 @@ class Joiner:
         return received is not None
 
 
-def _part_count(node: NodeState, vectors: int) -> int:
+def _part_count(node: LocalNodeState, vectors: int) -> int:
     return vectors + 1 if node.has_extra_state else vectors
 
 
@@ -176,7 +176,7 @@ def _intact_vector(payload: memoryview | None, nbytes: int, digest: int) -> Vect
 class Donor:
     """Sends this node's training state (parameters and optimiser state) to any number of nodes that join."""
 
-    def __init__(self, node: NodeState, parts: Mapping[str, Vector], known: ProcessTable) -> None:
+    def __init__(self, node: LocalNodeState, parts: Mapping[str, Vector], known: ProcessTable) -> None:
         self.capturing = False  # Whether the learner is writing to the state parts.
         self.arrays = tuple(parts.values())
         self._node = node

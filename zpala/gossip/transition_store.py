@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from zpala.gossip.events import TransitionChunk
-from zpala.gossip.messages import STEPS_MAX, LogId
+from zpala.gossip.messages import STEPS_MAX, ExperienceLogId
 
 INDEX_BYTES = 20  # Index memory per transition: two int64 entries, plus a margin for evicted ones not yet pruned.
 
@@ -47,15 +47,15 @@ class TransitionStore:
         self.total = 0  # the sum of the high-water marks of all logs
         # Serial number n is in row n % capacity. The operating system allocates a row's memory at the first write.
         self.rows = np.empty((capacity, step_bytes), np.uint8)
-        self._lengths: dict[LogId, int] = {}
-        self._indices: dict[LogId, _Index] = {}
+        self._lengths: dict[ExperienceLogId, int] = {}
+        self._indices: dict[ExperienceLogId, _Index] = {}
         self._pruned_at = 0
 
-    def length(self, log: LogId) -> int:
+    def length(self, log: ExperienceLogId) -> int:
         """Returns the length of the experience log ``log``: the offset after its last transition ever stored here."""
         return self._lengths.get(log, 0)
 
-    def lengths(self) -> dict[LogId, int]:
+    def lengths(self) -> dict[ExperienceLogId, int]:
         with self.lock:
             return dict(self._lengths)
 
@@ -80,7 +80,7 @@ class TransitionStore:
                 self._prune()
             return serials
 
-    def read(self, log: LogId, first: int, bytes_max: int) -> tuple[TransitionChunk, NDArray[np.int64]]:
+    def read(self, log: ExperienceLogId, first: int, bytes_max: int) -> tuple[TransitionChunk, NDArray[np.int64]]:
         """Returns a copy of consecutive transitions of the experience log ``log``, and their serial numbers.
 
         The chunk begins at the first stored transition whose offset is at least ``first``. Its size is at most

@@ -70,7 +70,7 @@ def find_callback(text: str) -> Callable[[], Any]:
     return functools.partial(loaded, *args, **kwargs)
 
 
-class Callbacks:
+class CallbackRunner:
     """Creates and calls the user's callbacks on one node, and carries out their requests, such as ``stop``.
 
     This class implements ``TrainingRun`` of ``zpala/callback.py``. A callback's exception becomes an ``Error``.

@@ -21,14 +21,14 @@ from zpala.averaging.connection import GossipConnection
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.config.sections import Config
 from zpala.environments.adapters.instance_identity import BLOCK, numbered_instances
-from zpala.environments.stepping.pool import Pool, PoolOptions
+from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.errors import FINISHED_CODES, EnvironmentFailed, Error, ExitCode, Interrupted
 from zpala.gossip.codec import shortened
 from zpala.gossip.messages import FINISH_REASONS, EndReason
 from zpala.gossip.protocol_arguments import ClusterSpec, StopConditions
 from zpala.gossip.settings import GossipSettings
 from zpala.node.loop.learner import Learner
-from zpala.node.loop.peer_link import PeerLink
+from zpala.node.loop.peer_link import NodeGossipLink
 from zpala.node.reporting.console import Console
 from zpala.node.reporting.episode_length_check import EpisodeLengthCheck
 from zpala.node.reporting.evaluation import Evaluator
@@ -46,8 +46,8 @@ from zpala.node.setup.preparation import InitialPeers, NodeSetup
 from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
 from zpala.node.setup.sharing_strategy import why_no_log
 from zpala.node.shutdown import ShutdownHandler, exit_code_of, log_error
-from zpala.node.state.averaged_model import NodeModel
-from zpala.node.state.env_wrapper_states import EnvironmentStates
+from zpala.node.state.averaged_model import NodeAveragedModel
+from zpala.node.state.env_wrapper_states import EnvWrapperStates
 from zpala.node.state.replay_checkpoints import ReplayCheckpointer
 from zpala.node.state.restore import (
     all_checkpoints,
@@ -129,7 +129,7 @@ class Node:
         self._console = console
         self._shutdown = shutdown
         self._supervisor = ThreadSupervisor()
-        self._simulators = EnvironmentStates(is_new=setup.earlier is None)
+        self._simulators = EnvWrapperStates(is_new=setup.earlier is None)
         self._run_id = b""
 
         self._open_files(stack)
@@ -260,7 +260,7 @@ class Node:
         self._gossip = _gossip_settings(self._setup)
         self._connection = self._run.connection = self._build_connection()
         self._callbacks.connect(self._connection, lambda args: self._pool.set_args(args))
-        self._link = PeerLink(self._connection, self._log, self._updates)
+        self._link = NodeGossipLink(self._connection, self._log, self._updates)
         self._learner = Learner(self._link, self._collector, self._updates, self._report_work)
 
     def _prepare_results(self, stack: ExitStack) -> None:
@@ -299,7 +299,7 @@ class Node:
         """Creates, but doesn't open, the connection that averages the model with the peers."""
         setup = self._setup
         config = self._config
-        model = NodeModel(self._state)
+        model = NodeAveragedModel(self._state)
         hosts = self._hosts
         topology = setup.topology if self._rendezvous_client is None else self._rendezvous_client.topology(hosts)
         versions = [f"{package} {version}" for package, version in setup.manifest.versions.items()]
@@ -367,7 +367,7 @@ class Node:
             check=self._check,
         )
         instances = numbered_instances(BLOCK * rank, len(seeds), self._directory.instances_path)
-        self._pool = self._simulators.pool = Pool(settings, instances, seeds, options)
+        self._pool = self._simulators.pool = EnvironmentPool(settings, instances, seeds, options)
         self._pool.start(self._callbacks.arguments)
         restore_loggers()  # Many environments start in their first reset, and configure logging.
         return self._collector.attach(self._pool)

@@ -18,7 +18,7 @@ from gymnasium import spaces
 
 from zpala.environments.adapters.base import EnvAdapter
 from zpala.environments.adapters.episode_metrics import metrics_of
-from zpala.environments.stepping.pool import Pool, PoolOptions
+from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.errors import ConfigError, list_names
 from zpala.results.evaluate import CONTROLLER, cut_off_steps, has_declared_end
 from zpala.results.output_files import points_file, writing
@@ -132,7 +132,7 @@ def _play(trained: TrainedModel, player: str, seed: int, limit: float) -> Episod
         return _record(turns(agent, pool, None), pool, limit)
 
 
-def _record(steps: Iterator[PolicyStep], pool: Pool, limit: float) -> EpisodeTrace:
+def _record(steps: Iterator[PolicyStep], pool: EnvironmentPool, limit: float) -> EpisodeTrace:
     """Records one episode of the pool's first environment. With several agents, series names end with the agent."""
     suffixes = [f" of {agent}" for agent in pool.format.agents] or [""]
     row = pool.row.part(slice(len(suffixes)))

@@ -34,7 +34,7 @@ from zpala.environments.adapters.instance_identity import (
 from zpala.environments.registry import AtariGame, resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import Pool, PoolOptions
+from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.environments.stepping.preflight import time_limit_of
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import ConfigError
@@ -228,11 +228,11 @@ class PlayedEpisodes:
 
 
 def _ignore(played: PlayedEpisodes) -> None:
-    """The no-op default of ``PlayOptions.watch``. A lambda couldn't be pickled for a child process."""
+    """The no-op default of ``EvaluationOptions.watch``. A lambda couldn't be pickled for a child process."""
 
 
 @dataclass(frozen=True, slots=True)
-class PlayOptions:
+class EvaluationOptions:
     """The options of an evaluation that all its agents share, such as the number of episodes and the seed."""
 
     episodes: int
@@ -254,7 +254,7 @@ class EvaluatedAgent(NamedTuple):
 
 def evaluate_runs(
     runs: Sequence[Path],
-    options: PlayOptions,
+    options: EvaluationOptions,
     *,
     node: str | None = None,
     checkpoint: str | None = None,
@@ -392,7 +392,7 @@ def relative_distance(parameters: Parameters, mean: Parameters) -> float:
 def play(
     config: Config,
     agent: EvaluatedAgent,
-    options: PlayOptions,
+    options: EvaluationOptions,
     limit: float = CUT_OFF_STEPS,
     manifest: Manifest | None = None,
 ) -> PlayedEpisodes:
@@ -451,7 +451,7 @@ def environment_seeds(seed: int, episodes: int, count: int) -> list[int]:
 
 
 def _play_equal_shares(
-    steps: Iterator[PolicyStep], pool: Pool, episodes: int, limit: float, played: PlayedEpisodes
+    steps: Iterator[PolicyStep], pool: EnvironmentPool, episodes: int, limit: float, played: PlayedEpisodes
 ) -> None:
     """Iterates ``steps``, and adds up to ``episodes`` episodes to ``played``.
 
@@ -489,7 +489,7 @@ def _play_equal_shares(
             return
 
 
-def has_declared_end(settings: EnvironmentConfig, pool: Pool) -> bool:
+def has_declared_end(settings: EnvironmentConfig, pool: EnvironmentPool) -> bool:
     """Returns whether episodes have a time limit: from the settings, Gymnasium's registry, a wrapper or Atari."""
     if has_step_limit(settings) or isinstance(resolve(settings.id), AtariGame):
         return True

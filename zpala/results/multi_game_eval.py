@@ -18,14 +18,14 @@ from zpala.results.atari_scores import (
     reference_scores,
     summarise,
 )
-from zpala.results.evaluate import Evaluation, PlayOptions, evaluate_runs
+from zpala.results.evaluate import Evaluation, EvaluationOptions, evaluate_runs
 from zpala.runs.checkpoints import refers_to_best
 from zpala.runs.manifest import Manifest
 from zpala.runs.trained_models import are_separate_runs, load_agents, load_seeds, manifest_of
 
 
 @dataclass(frozen=True, slots=True)
-class GameEvaluations:
+class MultiGameEvaluation:
     """The evaluations of several games, summarised separately for each Atari protocol, such as sticky actions."""
 
     evaluations: Mapping[str, Evaluation]  # by ``game_name``
@@ -61,13 +61,13 @@ class GameEvaluations:
 
 def evaluate_games(
     runs: Sequence[Path],
-    options: PlayOptions,
+    options: EvaluationOptions,
     *,
     node: str | None = None,
     checkpoint: str | None = None,
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
-) -> Evaluation | GameEvaluations:
+) -> Evaluation | MultiGameEvaluation:
     """Groups ``runs`` by Atari game or environment, and evaluates each group. One game gives a plain ``Evaluation``."""
 
     def evaluate(paths: Sequence[Path]) -> Evaluation:
@@ -93,7 +93,7 @@ def evaluate_games(
     # Load all runs first, so that incompatible runs fail now and not after an hour of evaluation.
     seeds = {game: _count_seeds(paths, node, checkpoint) for game, paths in by_game.items()}
     evaluations = {game: evaluate(by_game[game]) for game in sorted(by_game)}
-    return GameEvaluations(evaluations, seeds, [*warnings, *_differences(manifests)])
+    return MultiGameEvaluation(evaluations, seeds, [*warnings, *_differences(manifests)])
 
 
 def _count_seeds(runs: Sequence[Path], node: str | None, checkpoint: str | None) -> int:

@@ -16,7 +16,7 @@ from zpala.environments.adapters.create import is_vector, takes_num_envs
 from zpala.environments.adapters.instance_identity import EVALUATION_MAX, Instance, temporary_instances
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import Pool, PoolOptions
+from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.environments.stepping.preflight import is_shipped
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.rl.learning.algorithm import Algorithm, Context
@@ -51,11 +51,11 @@ def isolated(settings: EnvironmentConfig) -> EnvironmentConfig:
 @contextmanager
 def playing_pool(
     settings: EnvironmentConfig, instances: Sequence[Instance], seeds: Sequence[int], options: PoolOptions
-) -> Iterator[Pool]:
+) -> Iterator[EnvironmentPool]:
     """Yields a started environment pool for evaluation. The wrappers' running statistics are frozen."""
     with (
         preserved_random_states if options.reseeds else nullcontext(),
-        Pool(isolated(settings), instances, seeds, replace(options, frozen=True)) as pool,
+        EnvironmentPool(isolated(settings), instances, seeds, replace(options, frozen=True)) as pool,
     ):
         pool.start()
         # An environment instance that joined late would make the results depend on timing.
@@ -68,7 +68,7 @@ def playing_pool(
 
 
 @contextmanager
-def recording_pool(settings: EnvironmentConfig, seed: int, options: PoolOptions) -> Iterator[Pool]:
+def recording_pool(settings: EnvironmentConfig, seed: int, options: PoolOptions) -> Iterator[EnvironmentPool]:
     """Yields an environment pool for a video or episode plot of one instance, whose first reset gets ``seed``."""
     count = settings.num_envs if takes_num_envs(settings.id) else 1  # A vector factory may support only one size.
     with (
@@ -78,7 +78,7 @@ def recording_pool(settings: EnvironmentConfig, seed: int, options: PoolOptions)
         yield pool
 
 
-def turns(agent: Algorithm, pool: Pool, sampler: torch.Generator | None) -> Iterator[PolicyStep]:
+def turns(agent: Algorithm, pool: EnvironmentPool, sampler: torch.Generator | None) -> Iterator[PolicyStep]:
     """Steps ``pool`` with the actions of ``agent`` indefinitely, and yields before every step.
 
     ``sampler`` is the random generator for actions. With None, the agent acts greedily.
@@ -95,7 +95,7 @@ def turns(agent: Algorithm, pool: Pool, sampler: torch.Generator | None) -> Iter
         episode_starts = row.terminated | row.truncated | ~row.valid
 
 
-def controller_turns(pool: Pool) -> Iterator[PolicyStep]:
+def controller_turns(pool: EnvironmentPool) -> Iterator[PolicyStep]:
     """Steps the environments with the user's hand-written controller indefinitely, and yields before every step."""
     ended: list[Episode] = []
     while True:

@@ -21,7 +21,7 @@ from zpala.environments.spaces.storage_format import StorageFormat
 from zpala.errors import RunDirectoryError
 from zpala.experience.files import ArrayLayout, LogFileChunk, SpaceLayout, read_files
 from zpala.experience.transition_records import EPISODE, NEXT, RESTART, SLOT, STEP, Steps
-from zpala.gossip.messages import LogId
+from zpala.gossip.messages import ExperienceLogId
 from zpala.runs.directory import check_run_format, node_directories
 from zpala.runs.process_status import ProcessStatus, read_process_facts
 from zpala.system.stdio import printable
@@ -102,7 +102,7 @@ def _first_indices(names: NDArray[np.object_]) -> NDArray[np.int64]:
 
 def _tables(nodes: list[Path]) -> Iterator[Columns]:
     """Yields a table for each experience log file, oldest first, without transitions that an earlier file has."""
-    lengths: Counter[LogId] = Counter()
+    lengths: Counter[ExperienceLogId] = Counter()
     for file in read_files(nodes):
         log, first, data = file.chunk
         steps = np.frombuffer(data, file.header.dtype)[max(0, lengths[log] - first) :]

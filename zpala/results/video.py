@@ -17,9 +17,9 @@ from gymnasium.vector import VectorEnv
 from numpy.typing import NDArray
 
 from zpala.environments.adapters.base import EnvAdapter
-from zpala.environments.registry import Factory, resolve
+from zpala.environments.registry import EnvFactory, resolve
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.stepping.pool import Pool, PoolOptions
+from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.errors import ConfigError
 from zpala.results.output_files import writing
 from zpala.results.rollouts import compare_with_training, load_agent, recording_pool, turns
@@ -141,7 +141,7 @@ def _write_mp4(path: Path, frames: Iterator[Frame], fps: float) -> None:
 def _with_render_mode(settings: EnvironmentConfig) -> EnvironmentConfig:
     """Returns ``settings`` with ``render_mode="rgb_array"``. Raises ConfigError if a factory lacks that parameter."""
     named = resolve(settings.id)
-    if isinstance(named, Factory) and not any(
+    if isinstance(named, EnvFactory) and not any(
         parameter.name == "render_mode" or parameter.kind == parameter.VAR_KEYWORD
         for parameter in inspect.signature(named.make).parameters.values()
     ):
@@ -152,7 +152,7 @@ def _with_render_mode(settings: EnvironmentConfig) -> EnvironmentConfig:
     return settings.with_args({"render_mode": "rgb_array"})
 
 
-def _renderer(settings: EnvironmentConfig, pool: Pool) -> tuple[Render, float]:
+def _renderer(settings: EnvironmentConfig, pool: EnvironmentPool) -> tuple[Render, float]:
     """Returns a function that renders the first environment of ``pool``, and that environment's frame rate."""
     has_drawn = False
     blank_frames = itertools.count()  # Some environments draw nothing before their first step.

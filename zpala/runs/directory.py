@@ -72,7 +72,7 @@ class ResumeMode(StrEnum):
     AUTO = "auto"  # resume from the newest checkpoint in the run directory, if there is one
 
 
-class Launcher(StrEnum):
+class LaunchMethod(StrEnum):
     """The launch method of a run's nodes, such as by hand, over SSH or with Slurm."""
 
     MANUAL = "manual"  # zpala node with a hosts.txt
@@ -85,7 +85,7 @@ class Launcher(StrEnum):
 class LaunchInfo(BaseModel, frozen=True):
     """A run's launch method, id and node count, as in its launch.json. A run without that file has the defaults."""
 
-    launcher: Launcher = Launcher.MANUAL
+    launcher: LaunchMethod = LaunchMethod.MANUAL
     # The id of the launcher's ``LaunchPlan``, once that is saved. With a rendezvous, it is also the protocol's run
     # id.
     id: str = Field("", pattern="^([0-9a-f]{16})?$")
@@ -170,7 +170,7 @@ def reserve_run(run: Path, hosts_text: str, facts: LaunchInfo) -> None:
     """
     with writing(run):
         run.mkdir(parents=True, exist_ok=True)
-        if facts.launcher is not Launcher.MANUAL and not (run / "hosts.txt").exists():
+        if facts.launcher is not LaunchMethod.MANUAL and not (run / "hosts.txt").exists():
             _write_once(run / LAUNCH_FILE, facts.model_dump_json())
         _write_once(run / "hosts.txt", hosts_text)
 

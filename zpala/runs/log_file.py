@@ -35,7 +35,7 @@ def parse_log_line(line: str, level: int) -> LogLine:
     return LogLine(logging.getLevelNamesMapping().get(match["level"], level), match["text"])
 
 
-class LogFile(logging.FileHandler):
+class LogFileHandler(logging.FileHandler):
     """Appends log messages to the file ``path``.
 
     A message that can't be written, as on a full disk, goes to ``fallback`` or is dropped.

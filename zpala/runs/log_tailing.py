@@ -16,7 +16,7 @@ TAIL_BYTES = 32_768
 NUMBER_MAX = 1e18  # A larger metric is ignored. Metrics from other machines are untrusted.
 
 
-class NodeFollower:
+class NodeLogTailer:
     """Reads the lines that are added to metrics.jsonl and log.txt in a node's ``directory``."""
 
     def __init__(self, directory: Path) -> None:

@@ -28,7 +28,7 @@ from pydantic import BaseModel, Field, IPvAnyAddress, ValidationError
 
 from zpala.errors import RunDirectoryError, SecurityError
 from zpala.gossip.hosts import Host
-from zpala.runs.directory import Launcher, LaunchInfo, read_facts, reserve_run, write_atomically, writing
+from zpala.runs.directory import LaunchInfo, LaunchMethod, read_facts, reserve_run, write_atomically, writing
 
 FOLDER = "rendezvous"
 RANKS_MAX = 4096
@@ -160,14 +160,14 @@ class Rendezvous:
             path.unlink()
 
 
-def new_facts(launcher: Launcher, nodes: int = 0) -> LaunchInfo:
+def new_facts(launcher: LaunchMethod, nodes: int = 0) -> LaunchInfo:
     return LaunchInfo(launcher=launcher, id=secrets.token_hex(8), nodes=nodes)
 
 
 def facts_of(run: Path) -> LaunchInfo | None:
     """Returns the launch.json of ``run`` if its nodes use a rendezvous folder, and otherwise None."""
     facts = read_facts(run)
-    return facts if facts.launcher in (Launcher.DIRECTORY, Launcher.SLURM) else None
+    return facts if facts.launcher in (LaunchMethod.DIRECTORY, LaunchMethod.SLURM) else None
 
 
 def open_rendezvous(run: Path) -> LaunchInfo:
@@ -176,7 +176,7 @@ def open_rendezvous(run: Path) -> LaunchInfo:
     The run's hosts.txt is empty. Raises SecurityError if another user could write the rendezvous folder.
     """
     deadline = time.monotonic() + VISIBLE_S
-    reserve_run(run, "", new_facts(Launcher.DIRECTORY))
+    reserve_run(run, "", new_facts(LaunchMethod.DIRECTORY))
     while (facts := facts_of(run)) is None:  # The files of another machine may become visible late.
         lists_nodes = (run / "hosts.txt").exists() and (run / "hosts.txt").stat().st_size > 0
         if lists_nodes or time.monotonic() > deadline:

@@ -38,7 +38,7 @@ class HandshakeFailures:
             self._logged.add(text)
             _log.log(self._level, "%s", text)
 
-    def note_incoming(self, router: sockets.NetworkSocket, *, keyed: bool) -> None:
+    def note_incoming(self, router: sockets.MonitoredSocket, *, keyed: bool) -> None:
         """Counts and logs the new failed handshakes of connections to this node."""
         for event, value in router.failed_handshakes():
             if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # ``Authenticator`` has counted it

@@ -37,7 +37,7 @@ class _Link:
 
     lookup: Future[tuple[str, ...]] | None  # the DNS lookup; None once its addresses have been used
     # One socket for each address, until a message has been sent over one of them.
-    dealers: list[sockets.NetworkSocket] = field(default_factory=list)
+    dealers: list[sockets.MonitoredSocket] = field(default_factory=list)
     hello: bytes | None = None  # a HELLO that waits for the connection
     failing_since: float | None = None  # None while sending works
     redial_after_s: float = REDIAL_S
@@ -160,7 +160,7 @@ class OutgoingLinks:
             self._poller.register(dealer.monitor, zmq.POLLIN)
             link.dealers.append(dealer)
 
-    def _disconnect(self, link: _Link, keep: sockets.NetworkSocket | None = None) -> None:
+    def _disconnect(self, link: _Link, keep: sockets.MonitoredSocket | None = None) -> None:
         for dealer in [dealer for dealer in link.dealers if dealer is not keep]:
             link.dealers.remove(dealer)
             self._poller.unregister(dealer.socket)

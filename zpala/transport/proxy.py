@@ -79,7 +79,7 @@ class Proxy:
         os.set_blocking(self._wake_writer, False)
         self._left = False  # whether the protocol has told all peers that this node leaves
         # The proxy thread creates these, and no other thread uses them.
-        self._router: sockets.NetworkSocket
+        self._router: sockets.MonitoredSocket
         self._links: OutgoingLinks
         self._authenticator: Authenticator
 
@@ -274,9 +274,9 @@ class Proxy:
                     self._terminate()
                 case events.ToLearner(event):
                     self.events.put(event)
-                    if isinstance(event, events.Drained | events.Fatal):
+                    if isinstance(event, events.LeftRun | events.ExitWithError):
                         self._left = True
-                case events.LogMessage(level, text):
+                case events.WriteLogLine(level, text):
                     _log.log(logging.getLevelNamesMapping()[level.upper()], text)
 
     def _send_up(self, rank: int, message: m.UpMessage) -> Iterable[events.Action]:

@@ -51,7 +51,7 @@ _HANDSHAKES_FAILED: Final = (
 _monitor_ids = itertools.count()
 
 
-class NetworkSocket:
+class MonitoredSocket:
     """A ZeroMQ socket to other nodes, with the ``monitor`` that reports its failed handshakes.
 
     A connection that can't transmit for ``dead_link_s`` seconds is closed.
@@ -118,7 +118,7 @@ def endpoint(host: str, port: int) -> str:
 
 def router_socket(
     context: Context, listener: socket.socket, dead_link_s: float = DEAD_LINK_S, own_key: SecretKey | None = None
-) -> NetworkSocket:
+) -> MonitoredSocket:
     """Returns the ROUTER on which a node accepts connections. It takes over ``listener``."""
     host, port = listener.getsockname()[:2]
     options: dict[int, Any] = {
@@ -134,7 +134,7 @@ def router_socket(
             zmq.ZAP_DOMAIN: ZAP_DOMAIN,
             zmq.ZAP_ENFORCE_DOMAIN: 1,
         }
-    router = NetworkSocket(context, zmq.ROUTER, dead_link_s, options)
+    router = MonitoredSocket(context, zmq.ROUTER, dead_link_s, options)
     router.socket.setsockopt(zmq.USE_FD, listener.detach())
     router.socket.bind(endpoint(host, port))
     return router
@@ -147,7 +147,7 @@ def dealer_socket(
     dead_link_s: float = DEAD_LINK_S,
     own_key: SecretKey | None = None,
     peer_key: str | None = None,
-) -> NetworkSocket:
+) -> MonitoredSocket:
     """Returns a DEALER that connects and reconnects to one peer's ``endpoint`` in the background.
 
     ``payload_bytes`` is the size of the largest array that the peer may send. With keys, it
@@ -168,7 +168,7 @@ def dealer_socket(
             zmq.CURVE_PUBLICKEY: bytes.fromhex(own_key.public),
             zmq.CURVE_SECRETKEY: own_key.secret,
         }
-    dealer = NetworkSocket(context, zmq.DEALER, dead_link_s, options)
+    dealer = MonitoredSocket(context, zmq.DEALER, dead_link_s, options)
     dealer.socket.connect(address)
     return dealer
 

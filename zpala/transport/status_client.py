@@ -108,7 +108,7 @@ def _unresolved(host: Host) -> StatusReply:
 
 
 def _converse(
-    host: Host, address: str, question: bytes, dealer: sockets.NetworkSocket, answer_s: float, *, keyed: bool
+    host: Host, address: str, question: bytes, dealer: sockets.MonitoredSocket, answer_s: float, *, keyed: bool
 ) -> StatusReply:
     """Sends ``question`` to one address of the node, and waits for the answer or a problem."""
     asked_at: float | None = None

@@ -20,7 +20,7 @@ from tests.benchmarks.nodes import POLL_S, LocalNodes
 from tests.benchmarks.results import RESULTS, ROOT, Result, append_result, number, read_results, source_commit
 from tests.benchmarks.suite.__main__ import HERE, RUN_LIMIT_S, worst_episode
 from zpala.results.comparison import compare
-from zpala.results.evaluate import PlayOptions, evaluate_runs
+from zpala.results.evaluate import EvaluationOptions, evaluate_runs
 from zpala.runs.checkpoints import best_checkpoint, cluster_env_steps_of
 
 DATA = RESULTS / "controllers.jsonl"
@@ -84,7 +84,7 @@ def measure(task: Task, seed: int, env_steps: int) -> Result:
     with LocalNodes([""] * task.nodes) as nodes:
         train(nodes, task, seed, env_steps)
         run = nodes.folder / "run"
-        options = PlayOptions(task.episodes, seed=seed, num_envs=1)
+        options = EvaluationOptions(task.episodes, seed=seed, num_envs=1)
         overrides = {"environment.controller": task.controller, "environment.workers": 0}
         controller, final = evaluate_runs([nodes.directory(0)], options, overrides=overrides, trust=True).scores
         (best,) = evaluate_runs([run / "best"], options, players="agents", overrides=overrides, trust=True).scores

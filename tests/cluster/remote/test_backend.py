@@ -18,9 +18,9 @@ from zpala.cluster.plan import new_plan
 from zpala.cluster.reconciler import FetchFiles, ProcessStage, SignalNode
 from zpala.cluster.remote import mirror
 from zpala.cluster.remote.backend import SshBackend, _RemoteFolder
-from zpala.cluster.remote.file_sync import DirectoryStore, FileChanged, FileInfo, Range, copy, node_files
+from zpala.cluster.remote.file_sync import FileChanged, FileInfo, LocalFolder, Range, copy, node_files
 from zpala.errors import Error, RunDirectoryError
-from zpala.experience.files import LogWriter, log_files
+from zpala.experience.files import LogFileWriter, log_files
 from zpala.gossip.hosts import parse_hosts
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 from zpala.runs.directory import lock
@@ -80,7 +80,7 @@ def test_the_copy_follows_the_steps_of_a_machine(
     monkeypatch.setattr(_RemoteFolder, "read", counted)
     copied = tmp_path / "run/nodes/n0"
     original(node).mkdir(parents=True)
-    with closing(LogWriter(original(node), HEADER, 200_000)) as writer:
+    with closing(LogFileWriter(original(node), HEADER, 200_000)) as writer:
         for first in range(0, 40_000, 1000):
             write(writer, first, first + 1000)
             fetch(node)
@@ -107,11 +107,11 @@ def test_steps_delay_no_checkpoint_while_a_node_trains(
 ) -> None:
     def fetch_while_training() -> int:
         view = node._view().model_copy(update={"stage": ProcessStage.TRAINING})
-        node._mirror.fetch(lambda name: DirectoryStore(original(node) / name), view)
+        node._mirror.fetch(lambda name: LocalFolder(original(node) / name), view)
         return sum(map(len, steps_in(tmp_path / "run/nodes/n0").values()))
 
     folder(original(node)).write(content(1), final=True)
-    with closing(LogWriter(original(node), HEADER, 200_000)) as writer:
+    with closing(LogFileWriter(original(node), HEADER, 200_000)) as writer:
         write(writer, 0, 5000)
     with monkeypatch.context() as patch:
         patch.setattr(mirror, "STEPS_RESERVE_BYTES", shutil.disk_usage(tmp_path).total)
@@ -140,7 +140,7 @@ def test_a_machine_with_an_older_state_does_not_replace_the_copy(node: SshBacken
 
 def test_an_edit_is_shipped_although_size_and_time_are_the_same(node: SshBackend, tmp_path: Path) -> None:
     file = tmp_path / "map"
-    source = DirectoryStore(tmp_path, contents={"files/a": file, "files/b": file})
+    source = LocalFolder(tmp_path, contents={"files/a": file, "files/b": file})
     for text, names in (("1", ["files/a", "files/b"]), ("2", ["files/a"])):
         file.write_text(text)
         os.utime(file, ns=(1, 1))

@@ -6,7 +6,7 @@ import io
 
 import pytest
 
-from zpala.cluster.remote.messages import MESSAGE_MAX, PING, NodeSnapshot, encode, receive
+from zpala.cluster.remote.messages import MESSAGE_MAX, PING, RemoteNodeListing, encode, receive
 from zpala.system.stdio import printable
 
 VIEW = {
@@ -33,9 +33,9 @@ VIEW = {
     ],
 )
 def test_a_machine_can_name_only_the_files_of_its_node(name: str) -> None:
-    NodeSnapshot.model_validate({**VIEW, "files": {"checkpoints/final/state.json": [1, ""]}})
+    RemoteNodeListing.model_validate({**VIEW, "files": {"checkpoints/final/state.json": [1, ""]}})
     with pytest.raises(ValueError, match="files"):
-        NodeSnapshot.model_validate({**VIEW, "files": {name: [1, ""]}})
+        RemoteNodeListing.model_validate({**VIEW, "files": {name: [1, ""]}})
 
 
 def test_a_message_is_complete_and_not_too_large() -> None:

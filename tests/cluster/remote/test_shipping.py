@@ -11,12 +11,12 @@ import pytest
 from tests.faults.machines import make_key
 from zpala.cluster.plan import exported, load_plan, new_plan
 from zpala.cluster.remote.connection import with_real_address
-from zpala.cluster.remote.file_sync import DirectoryStore, FileChanged
+from zpala.cluster.remote.file_sync import FileChanged, LocalFolder
 from zpala.cluster.remote.shipping import UploadBundle, data_files
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
-from zpala.runs.directory import Launcher, LaunchInfo, write_facts
+from zpala.runs.directory import LaunchInfo, LaunchMethod, write_facts
 from zpala.runs.manifest import Manifest, SourceFile, _at_origin
 from zpala.system.user_code.file_importer import SHIPPED_VARIABLE
 from zpala.transport.keys import new_key
@@ -89,7 +89,7 @@ def test_the_settings_find_the_shipped_copies_of_the_recorded_code(
 
     there = tmp_path / "there"
     shipment = UploadBundle(plan, plan.hosts[1], str(there))
-    shipment.send(DirectoryStore(there))
+    shipment.send(LocalFolder(there))
     assert Path(f"{there}/files{own}").read_text() == "recorded"
     assert (there / "node.key").read_bytes() == plan.key_file(plan.hosts[1]).read_bytes()
     assert shipment.variables()["PYTHONPATH"] == f"{there}/files{tmp_path}/editable:/exported"
@@ -101,9 +101,9 @@ def test_the_settings_find_the_shipped_copies_of_the_recorded_code(
     assert _at_origin(settings["run.callbacks"]) == callbacks
 
     prices.write_text("edited once again, too")
-    shipment.send(DirectoryStore(there))  # This machine has the earlier version.
+    shipment.send(LocalFolder(there))  # This machine has the earlier version.
     with pytest.raises(FileChanged, match="prices"):
-        shipment.send(DirectoryStore(tmp_path / "late"))
+        shipment.send(LocalFolder(tmp_path / "late"))
 
 
 def test_a_run_can_be_moved_but_its_copy_does_not_get_its_nodes(tmp_path: Path) -> None:
@@ -112,7 +112,7 @@ def test_a_run_can_be_moved_but_its_copy_does_not_get_its_nodes(tmp_path: Path) 
     plan = new_plan(original, remote=True)
     plan.set_hosts(parse_hosts("kim@a:1 python=/opt/python", "").hosts)
     plan.save()
-    write_facts(original, LaunchInfo(launcher=Launcher.SSH, id=plan.id))
+    write_facts(original, LaunchInfo(launcher=LaunchMethod.SSH, id=plan.id))
     assert "kim" not in plan.hosts_text
     assert "python" not in plan.hosts_text, "a run directory names no program"
     copy = shutil.copytree(original, tmp_path / "b")

@@ -30,7 +30,7 @@ from zpala.cluster.action_executor import try_observe
 from zpala.cluster.reconciler import DesiredState, DisplayState, Goal, LauncherAction, ObservedState
 from zpala.cluster.slurm import backends, commands, submission
 from zpala.cluster.slurm.commands import CLUSTER_FILE, LIMIT_S, SlurmClient, job_file
-from zpala.cluster.slurm.job import JobHistory
+from zpala.cluster.slurm.job import JobRestartState
 from zpala.cluster.stop import _outcome
 from zpala.errors import Error, ExitCode, SlurmUnanswered
 from zpala.runs.rendezvous import BEAT_S, Rendezvous, RendezvousEntry, hosts_of
@@ -180,7 +180,7 @@ class World:
             facts: Any = {"key": 64 * "0", "addresses": ["10.0.0.1"], "port": 1, "machine": "machine", "job": job.id}
             job.entry = RendezvousEntry(rank=job.rank, start=start, arrival=0, **facts)
             rendezvous.create(job.entry)
-            job_file(job.run, job.rank, ".json").write_text(JobHistory(job=job.id).model_dump_json())
+            job_file(job.run, job.rank, ".json").write_text(JobRestartState(job=job.id).model_dump_json())
         elif job.state == "RUNNING" and job.entry is not None and self.now >= job.beat_at:
             job.beat_at = self.now + BEAT_S
             job.entry = job.entry.model_copy(update={"beat": job.entry.beat + 1})
@@ -198,7 +198,7 @@ class World:
         job.changes_at = self.now + 2.0
         Rendezvous(job.run).write(job.entry.model_copy(update={"exit_code": ExitCode.STOPPED}))
         if not job.lives:
-            history = JobHistory(job=job.id, exit_code=ExitCode.STOPPED)
+            history = JobRestartState(job=job.id, exit_code=ExitCode.STOPPED)
             job_file(job.run, job.rank, ".json").write_text(history.model_dump_json())
 
 

@@ -11,14 +11,14 @@ from tests.cluster.slurm.simulation import HOME, SimulatedJob, SimulatedSlurm, W
 from tests.waiting import LIMIT_S
 from zpala.cluster.slurm.backends import SlurmBackend
 from zpala.cluster.slurm.commands import RunJobCache, SlurmClient, job_file, parse_job
-from zpala.cluster.slurm.job import STARTS, JobHistory, is_cancelled, lead_s, write_history
+from zpala.cluster.slurm.job import STARTS, JobRestartState, is_cancelled, lead_s, write_history
 from zpala.cluster.slurm.script import PREPARES, preparation_lines
 from zpala.cluster.slurm.submission import sbatch_options
 from zpala.errors import ConfigError, ExitCode, SlurmStateUnknown
 from zpala.runs.rendezvous import hosts_of
 
 
-def node_after(run: Path, output: str, history: JobHistory, *listed: SimulatedJob) -> SlurmBackend:
+def node_after(run: Path, output: str, history: JobRestartState, *listed: SimulatedJob) -> SlurmBackend:
     """Returns the backend of a node whose job has left ``output`` and ``history``."""
     for folder in ("slurm", "rendezvous"):
         (run / folder).mkdir()
@@ -106,14 +106,14 @@ def test_options_pass_unchanged_unless_the_jobs_could_not_be_found_again(monkeyp
 def test_the_output_tells_of_too_little_memory_after_slurm_has_forgotten_the_job(
     output: str, is_stopped: bool, lacked_memory: bool, tmp_path: Path
 ) -> None:
-    history = JobHistory(job="7", exit_code=ExitCode.STOPPED, memory_mb=900, is_stopped=is_stopped)
+    history = JobRestartState(job="7", exit_code=ExitCode.STOPPED, memory_mb=900, is_stopped=is_stopped)
     observed_status = node_after(tmp_path, f"job 7 starts the node on node1\n{output}", history).observe()
     assert observed_status.state == ("failed" if lacked_memory else "stopped")
     assert ("--mem=1800M" in str(observed_status.failure)) == lacked_memory
 
 
 def test_a_kill_for_memory_that_the_job_has_outlived_hides_no_later_failure(tmp_path: Path) -> None:
-    history = JobHistory(job="7", exit_code=ExitCode.NUMERICAL, problem="The loss is NaN.")
+    history = JobRestartState(job="7", exit_code=ExitCode.NUMERICAL, problem="The loss is NaN.")
     observed_status = node_after(tmp_path, "error: Detected 1 oom_kill event in StepId=7.batch.", history).observe()
     assert (observed_status.exit_code, str(observed_status.failure)) == (history.exit_code, history.problem)
 
@@ -131,7 +131,7 @@ def test_the_output_tells_why_a_forgotten_job_has_ended_after_a_requeue(
     output: str, state: str, reason: str, tmp_path: Path
 ) -> None:
     before = f"job 7 {STARTS} node1\nerror: *** JOB 7 ON node1 CANCELLED AT 11:00 DUE TO JOB REQUEUE ***"
-    observed_status = node_after(tmp_path, f"{before}\njob 7 {PREPARES}\n{output}", JobHistory(job="7")).observe()
+    observed_status = node_after(tmp_path, f"{before}\njob 7 {PREPARES}\n{output}", JobRestartState(job="7")).observe()
     assert observed_status.state == state
     assert str(observed_status.failure).endswith(reason)
 
@@ -139,7 +139,7 @@ def test_the_output_tells_why_a_forgotten_job_has_ended_after_a_requeue(
 def test_a_job_that_another_cluster_of_a_federation_has_taken_is_not_called_stopped(tmp_path: Path) -> None:
     revoked = SimulatedJob("7", tmp_path, rank=0, launch=1, state="REVOKED")
     with pytest.raises(SlurmStateUnknown, match="federation"):
-        node_after(tmp_path, "", JobHistory(job="7"), revoked).observe()
+        node_after(tmp_path, "", JobRestartState(job="7"), revoked).observe()
 
 
 def test_a_set_up_sees_the_exported_variables_and_changes_only_search_paths() -> None:

@@ -18,7 +18,7 @@ from tests.rl.rollouts import (
 )
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.environments.stepping.pool import Pool
+from zpala.environments.stepping.pool import EnvironmentPool
 from zpala.rl.learning.algorithm import Algorithm, Context
 from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.models.flat_parameters import FlatParameters
@@ -51,12 +51,12 @@ GUESS, VECTOR = "tests.rl.scripted:GuessEnv", "tests.rl.scripted:make_vector"
 CONTINUOUS = {GUESS: "tests.rl.scripted:make_continuous_guess", VECTOR: "tests.rl.scripted:make_continuous_vector"}
 
 
-def environments_for(name: str, game: str, count: int) -> Pool:
+def environments_for(name: str, game: str, count: int) -> EnvironmentPool:
     """Some algorithms need continuous actions."""
     return started(CONTINUOUS[game] if name == "sac" else game, count, seeds=list(range(count)))
 
 
-def build(name: str, environments: Pool, normalize: bool = False, /, **overrides: object) -> Algorithm:
+def build(name: str, environments: EnvironmentPool, normalize: bool = False, /, **overrides: object) -> Algorithm:
     values: dict[str, object] = {"algorithm.name": name, **OVERRIDES.get(name, {}), **overrides}
     config: Config = load_config(None, values)
     heads = ALGORITHMS[name].CAPABILITIES.heads

@@ -19,7 +19,7 @@ from tests.environments.pools import started
 from tests.rl.recorded import Told, digest, recorded, spec_of
 from tests.rl.rollouts import spec
 from tests.rl.scripted import Game
-from zpala.environments.stepping.pool import Pool
+from zpala.environments.stepping.pool import EnvironmentPool
 from zpala.rl.learning.replay_buffer import FrameReplayBuffer, Transitions, bytes_needed
 from zpala.rl.rollout import Rollout
 
@@ -29,7 +29,7 @@ MODES = [AutoresetMode.SAME_STEP, AutoresetMode.NEXT_STEP]
 class Player:
     """Plays rollouts of any length with random actions. Each continues where the last one ended."""
 
-    def __init__(self, environments: Pool) -> None:
+    def __init__(self, environments: EnvironmentPool) -> None:
         self.environments = environments
         self._rng = np.random.default_rng(7)
         self._last = Rollout(environments.format.spec, 1, environments.num_envs)

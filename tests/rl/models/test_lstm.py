@@ -18,7 +18,7 @@ from tests.rl.rollouts import (
     play,
     spec,
 )
-from zpala.environments.stepping.pool import Pool
+from zpala.environments.stepping.pool import EnvironmentPool
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.algorithms.ppo import PPO, MinibatchIndices, PPOLoss, PPOSettings, ppo_loss
 from zpala.rl.learning.algorithm import Context
@@ -48,7 +48,7 @@ def recurrent(
     return kind(Context(network, flat, optimizer_of(flat), settings, seed=5))
 
 
-def scripted(mode: str) -> Pool:
+def scripted(mode: str) -> EnvironmentPool:
     """Games of 3 steps that terminate, in four environments."""
     return started("tests.rl.scripted:make_vector", 4, seeds=[0] * 4, args={"mode": mode})
 

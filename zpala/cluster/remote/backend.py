@@ -19,7 +19,7 @@ from zpala.cluster.reconciler import (
     STOPPED_CODES,
     FetchFiles,
     NodeAction,
-    ObservedStatus,
+    ObservedNodeStatus,
     ProbePeers,
     ProcessStage,
     ReleaseNode,
@@ -31,16 +31,16 @@ from zpala.cluster.remote import messages
 from zpala.cluster.remote.connection import SshConnection, Unreachable
 from zpala.cluster.remote.file_sync import (
     FILES_PER_MESSAGE,
-    DirectoryStore,
     FileChanged,
     FileChunk,
     Listing,
+    LocalFolder,
     Range,
     copy,
     node_files,
 )
-from zpala.cluster.remote.messages import NodeSnapshot, RelayedStatus, RemotePaths
-from zpala.cluster.remote.mirror import Mirror
+from zpala.cluster.remote.messages import RelayedStatus, RemoteNodeListing, RemotePaths
+from zpala.cluster.remote.mirror import NodeDirectoryMirror
 from zpala.cluster.remote.shipping import UploadBundle
 from zpala.config.toml_files import toml_tables
 from zpala.errors import FINISHED_CODES, ConfigError, Error, ExitCode, NetworkError, RunDirectoryError, describe_status
@@ -77,7 +77,7 @@ class SshBackend:
         self._plan = plan
         self._fetches = fetches
         self._answer_s = answer_s
-        self._mirror = Mirror(node_path(run, host.name))
+        self._mirror = NodeDirectoryMirror(node_path(run, host.name))
         self._connection: SshConnection | None = None
         self._place: RemotePaths | None = None
         self._closed = False
@@ -87,10 +87,10 @@ class SshBackend:
         self._check: tuple[deque[str], float] | None = None
         self._failure: Error | None = None
 
-    def observe(self) -> ObservedStatus:
+    def observe(self) -> ObservedNodeStatus:
         with self._errors():
             view = self._view()
-            observed_status = ObservedStatus(view.stage, failure=self._failure, listens=view.listens)
+            observed_status = ObservedNodeStatus(view.stage, failure=self._failure, listens=view.listens)
             if view.stage is ProcessStage.ENDED:
                 observed_status = ended(view.exit_code, has_reason=view.has_reason)
             elif view.stage is ProcessStage.TRAINING and self._answer_s:
@@ -171,10 +171,10 @@ class SshBackend:
         if connection is not None:
             connection.close()
 
-    def _view(self) -> NodeSnapshot:
+    def _view(self) -> RemoteNodeListing:
         """Queries the state of the node's process and files, and records new stderr lines and a failed preflight."""
         launch = self._plan.launch
-        view = self.call(NodeSnapshot, "view", launch=launch, output_size=self._output_size or 0)
+        view = self.call(RemoteNodeListing, "view", launch=launch, output_size=self._output_size or 0)
         now = time.monotonic()
         lines = []
         has_crashed = view.exit_code not in (None, *FINISHED_CODES, *STOPPED_CODES)
@@ -201,7 +201,7 @@ class SshBackend:
             self._disconnect()
         return view
 
-    def _ask(self) -> ObservedStatus:
+    def _ask(self) -> ObservedNodeStatus:
         answer = self.call(RelayedStatus, "ask", answer_s=self._answer_s)
         try:
             status = None if answer.status is None else codec.decode_down(answer.status)
@@ -211,11 +211,11 @@ class SshBackend:
             raise Unreachable("its status is invalid.")
         # A node that hangs has no status, but its process can still get a signal.
         failure = NetworkError(printable(answer.problem)) if answer.problem else None
-        return ObservedStatus(
+        return ObservedNodeStatus(
             ProcessStage.TRAINING, failure=failure, phase=answer.phase, status=status, round_trip_s=answer.round_trip_s
         )
 
-    def _fetch(self) -> NodeSnapshot:
+    def _fetch(self) -> RemoteNodeListing:
         view = self._view()
         directory = node_path(Path(messages.RUN), self.host.name)
         damaged = self._mirror.fetch(lambda name: _RemoteFolder(self, directory / name), view)
@@ -242,7 +242,7 @@ class SshBackend:
         self.call(type(None), "keep_shipped", TRANSFER_S, digests=bundle.digests)
         copied = self._mirror.directory
         there = _RemoteFolder(self, node_path(Path(messages.RUN), self.host.name))
-        copy(DirectoryStore(copied), there, node_files(copied))
+        copy(LocalFolder(copied), there, node_files(copied))
         self.call(type(None), "start", cwd=bundle.cwd, variables=bundle.variables())
         self._output_size = 0
         self._limiter = OutputRateLimiter()
@@ -285,7 +285,7 @@ class SshBackend:
 
 
 class _RemoteFolder:
-    """An RPC proxy for a ``DirectoryStore`` on the machine of ``node``. ``path`` is relative to the node's folder."""
+    """An RPC proxy for a ``LocalFolder`` on the machine of ``node``. ``path`` is relative to the node's folder."""
 
     def __init__(self, node: SshBackend, path: Path) -> None:
         self._node = node

@@ -50,8 +50,8 @@ class FileChanged(RunDirectoryError):
     """A file has changed between being listed and being copied. The error's message is the file's name."""
 
 
-class FileStore(Protocol):
-    """The interface of a local or remote folder that ``copy`` reads from or writes to; see ``DirectoryStore``."""
+class CopyEndpoint(Protocol):
+    """The interface of a local or remote folder that ``copy`` reads from or writes to; see ``LocalFolder``."""
 
     def missing(self, files: Listing) -> dict[str, int]: ...
 
@@ -62,7 +62,7 @@ class FileStore(Protocol):
     def write(self, chunks: Sequence[FileChunk]) -> str | None: ...
 
 
-def copy(source: FileStore, target: FileStore, files: Listing) -> None:
+def copy(source: CopyEndpoint, target: CopyEndpoint, files: Listing) -> None:
     """Copies the ``files`` that ``target`` lacks from ``source``, in order.
 
     Raises:
@@ -87,7 +87,7 @@ def copy(source: FileStore, target: FileStore, files: Listing) -> None:
             raise FileChanged(changed)
 
 
-def _rewritten(source: FileStore, target: FileStore, offsets: Mapping[str, int]) -> list[str]:
+def _rewritten(source: CopyEndpoint, target: CopyEndpoint, offsets: Mapping[str, int]) -> list[str]:
     """Returns the experience log files to copy anew, because their partial copy doesn't match ``source`` any more."""
     ends = [
         (name, max(0, offset - OVERLAP_BYTES), min(offset, OVERLAP_BYTES))
@@ -115,7 +115,7 @@ def _batches(files: Listing, offsets: Mapping[str, int]) -> Iterator[list[Range]
         yield ranges
 
 
-class DirectoryStore:
+class LocalFolder:
     """The files below ``root`` on this machine. The methods raise OSError.
 
     With ``private``, written files are readable only by this user, as a secret key requires. ``contents`` maps file

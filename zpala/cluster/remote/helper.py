@@ -29,8 +29,8 @@ from typing import Any
 from zpala.cluster.direct_query_backend import DirectQueryBackend
 from zpala.cluster.reconciler import ProcessStage
 from zpala.cluster.remote import messages
-from zpala.cluster.remote.file_sync import PARTIAL, DirectoryStore, digest_of, node_files
-from zpala.cluster.remote.messages import NodeSnapshot, RelayedStatus, RemotePaths, RpcReply
+from zpala.cluster.remote.file_sync import PARTIAL, LocalFolder, digest_of, node_files
+from zpala.cluster.remote.messages import RelayedStatus, RemoteNodeListing, RemotePaths, RpcReply
 from zpala.cluster.timeouts import CLOSE_S
 from zpala.errors import Error, NetworkError
 from zpala.gossip import codec
@@ -94,7 +94,7 @@ class HelperRpcServer:
         self._name = name
         return RemotePaths(folder=str(self._folder), python=sys.executable)
 
-    def view(self, launch: str, output_size: int) -> NodeSnapshot:
+    def view(self, launch: str, output_size: int) -> RemoteNodeListing:
         """Returns a snapshot of the node's process and files, with its stderr from the offset ``output_size`` on.
 
         ``launch`` identifies the current launch: a digest of the manifest and hosts.txt, followed by a nonce. An exit
@@ -105,7 +105,7 @@ class HelperRpcServer:
         output, output_size = _tail(self._folder / _OUTPUT, output_size)
         facts = read_process_facts(self._directory)
         state = newest_state(self._directory)
-        return NodeSnapshot(
+        return RemoteNodeListing(
             stage=stage,
             exit_code=self._number(_STATUS) if has_ended else None,
             has_reason=facts is not None and facts.reason is not None,
@@ -117,11 +117,11 @@ class HelperRpcServer:
         )
 
     def files(self, folder: str, operation: str, arguments: Sequence[object]) -> object:
-        """Calls a method of ``DirectoryStore`` for ``folder``, a path relative to the node's folder."""
+        """Calls a method of ``LocalFolder`` for ``folder``, a path relative to the node's folder."""
         if operation == "write" and not self._folder.exists():
             self._folder.mkdir(mode=0o700, parents=True)
             self._is_new = True
-        return getattr(DirectoryStore(self._folder / folder, private=True), operation)(*arguments)
+        return getattr(LocalFolder(self._folder / folder, private=True), operation)(*arguments)
 
     def keep_shipped(self, digests: Mapping[str, str]) -> None:
         """Records ``digests`` (file name to digest) as the current upload, and deletes the files of earlier uploads.

@@ -41,7 +41,7 @@ class RemotePaths(BaseModel, frozen=True):
     python: str
 
 
-class NodeSnapshot(BaseModel, frozen=True):
+class RemoteNodeListing(BaseModel, frozen=True):
     """The state of a remote node's process and a listing of its files, as the node's machine reports them."""
 
     stage: ProcessStage

@@ -16,14 +16,14 @@ from zpala.cluster.remote.file_sync import (
     GROWING,
     RESERVE_BYTES,
     STEPS,
-    DirectoryStore,
+    CopyEndpoint,
     FileChanged,
     FileInfo,
-    FileStore,
     Listing,
+    LocalFolder,
     copy,
 )
-from zpala.cluster.remote.messages import NodeSnapshot
+from zpala.cluster.remote.messages import RemoteNodeListing
 from zpala.errors import RunDirectoryError
 from zpala.runs.checkpoints import ARCHIVED, BEST, CheckpointFolder, checkpoint_paths, newest_state
 from zpala.runs.directory import refuse_links
@@ -35,7 +35,7 @@ STEPS_BYTES = 16_000_000
 STEPS_RESERVE_BYTES = 10 * RESERVE_BYTES
 
 
-class Mirror:
+class NodeDirectoryMirror:
     """The local copy of a remote node's directory. Only the process that has locked the run directory may use it."""
 
     def __init__(self, directory: Path) -> None:
@@ -44,7 +44,7 @@ class Mirror:
         self._folder = CheckpointFolder(self._checkpoints, directory.name)
         self.damaged: list[Listing] = []  # checkpoints that are not fetched again
 
-    def is_ahead_of(self, view: NodeSnapshot) -> bool:
+    def is_ahead_of(self, view: RemoteNodeListing) -> bool:
         """Returns whether the mirror has a newer checkpoint than the remote machine, while the node isn't training.
 
         This happens after a node has moved to another machine and back.
@@ -54,15 +54,15 @@ class Mirror:
         state = newest_state(self.directory)
         return state is not None and state.env_steps > view.env_steps
 
-    def is_complete(self, view: NodeSnapshot) -> bool:
+    def is_complete(self, view: RemoteNodeListing) -> bool:
         """Returns whether the mirror is up to date with the remote files that ``view`` lists. It may raise OSError."""
         if self.is_ahead_of(view):
             return True
         files, checkpoints = _split(view.files)
-        lacks_files = DirectoryStore(self.directory).missing(files) or self._missing(checkpoints)
+        lacks_files = LocalFolder(self.directory).missing(files) or self._missing(checkpoints)
         return not lacks_files and not self._superseded(checkpoints)
 
-    def fetch(self, source: Callable[[str], FileStore], view: NodeSnapshot) -> list[str]:
+    def fetch(self, source: Callable[[str], CopyEndpoint], view: RemoteNodeListing) -> list[str]:
         """Downloads the new files that ``view`` lists, and deletes local checkpoints that the remote node has deleted.
 
         While the node trains, it downloads only one checkpoint and a part of the experience log, so that a pending
@@ -81,7 +81,7 @@ class Mirror:
         steps = {name: files.pop(name) for name in sorted(files) if re.fullmatch(STEPS, name)}
         messages = []
         with suppress(FileChanged):  # The node has replaced a file, and the next snapshot lists the new one.
-            copy(source(""), DirectoryStore(self.directory), files)
+            copy(source(""), LocalFolder(self.directory), files)
             missing = self._missing(checkpoints)
             for name in missing[:1] if view.stage is ProcessStage.TRAINING else missing:
                 messages += self._fetch_checkpoint(source, name, checkpoints[name])
@@ -91,7 +91,7 @@ class Mirror:
                 self._fetch_steps(source(""), steps, view.stage)
         return messages
 
-    def _fetch_steps(self, source: FileStore, files: Listing, stage: ProcessStage) -> None:
+    def _fetch_steps(self, source: CopyEndpoint, files: Listing, stage: ProcessStage) -> None:
         """Downloads the new bytes of the experience log's remote ``files``, and deletes older local files of that log.
 
         A local file that is newer is kept, because the node may have moved to a machine that hasn't received it yet.
@@ -100,7 +100,7 @@ class Mirror:
         for path in oldest.parent.glob("*.steps"):
             if path < oldest:
                 path.unlink()
-        target = DirectoryStore(self.directory)
+        target = LocalFolder(self.directory)
         if stage is not ProcessStage.TRAINING:
             copy(source, target, files)
         elif target.free_bytes() > STEPS_RESERVE_BYTES:
@@ -112,7 +112,7 @@ class Mirror:
         return [
             name
             for name, files in reversed(checkpoints.items())
-            if files not in self.damaged and DirectoryStore(self._checkpoints / name).missing(files)
+            if files not in self.damaged and LocalFolder(self._checkpoints / name).missing(files)
         ]
 
     def _superseded(self, checkpoints: dict[str, dict[str, FileInfo]]) -> bool:
@@ -122,11 +122,11 @@ class Mirror:
             return False
         return any(path.name not in checkpoints for path in checkpoint_paths(self._checkpoints))
 
-    def _fetch_checkpoint(self, source: Callable[[str], FileStore], name: str, files: Listing) -> list[str]:
+    def _fetch_checkpoint(self, source: Callable[[str], CopyEndpoint], name: str, files: Listing) -> list[str]:
         self._folder.prepare()
         hidden = self._checkpoints / ".fetched.tmp"
         try:
-            copy(source(f"checkpoints/{name}"), DirectoryStore(hidden), files)
+            copy(source(f"checkpoints/{name}"), LocalFolder(hidden), files)
             try:
                 self._folder.install(hidden, name)
             except RunDirectoryError as error:

@@ -17,7 +17,7 @@ from rich import filesize
 
 from zpala.cluster.plan import LaunchPlan
 from zpala.cluster.remote import messages
-from zpala.cluster.remote.file_sync import DirectoryStore, FileInfo, FileStore, copy, digest_of
+from zpala.cluster.remote.file_sync import CopyEndpoint, FileInfo, LocalFolder, copy, digest_of
 from zpala.config.toml_files import toml_document, toml_tables
 from zpala.errors import ConfigError, list_names
 from zpala.gossip.hosts import Host
@@ -48,12 +48,12 @@ class UploadBundle:
         self._contents, self._listing = self._collect()
         self.digests = {name: entry.digest for name, entry in self._listing.items()}
 
-    def send(self, target: FileStore) -> None:
+    def send(self, target: CopyEndpoint) -> None:
         """Copies data, code, settings, hosts.txt and key to ``target``.
 
         Raises the errors of ``copy``. Data must still have the digests in the run's manifest.
         """
-        copy(DirectoryStore(Path(), contents=self._contents), target, self._listing)
+        copy(LocalFolder(Path(), contents=self._contents), target, self._listing)
 
     def _collect(self) -> tuple[dict[str, Path | bytes], dict[str, FileInfo]]:
         """Returns two dicts by remote file name: each file's local path or bytes, and its ``FileInfo``."""

@@ -6,5 +6,5 @@ stops a node. ``commands`` calls Slurm. No process has to stay on the login mach
 
     RUN/slurm/n3.sh     the script's name, by which squeue tells the jobs of this run from others
     RUN/slurm/n3.out    the job's output
-    RUN/slurm/n3.json   the job's ``JobHistory``
+    RUN/slurm/n3.json   the job's ``JobRestartState``
 """

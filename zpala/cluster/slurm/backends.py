@@ -15,9 +15,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from zpala.cluster.plan import find_plan
-from zpala.cluster.reconciler import NodeAction, ObservedStatus, ProcessStage, SignalNode
+from zpala.cluster.reconciler import NodeAction, ObservedNodeStatus, ProcessStage, SignalNode
 from zpala.cluster.slurm.commands import Job, RunJobCache, SlurmClient, job_file
-from zpala.cluster.slurm.job import FINAL_CODES, STARTS, JobHistory, memory_advice, read_history, write_history
+from zpala.cluster.slurm.job import FINAL_CODES, STARTS, JobRestartState, memory_advice, read_history, write_history
 from zpala.cluster.slurm.script import PREPARES
 from zpala.errors import (
     FINISHED_CODES,
@@ -69,7 +69,7 @@ class RendezvousBackend:
         self._beat: tuple[int, int] | None = None  # the start number and heartbeat counter that were read last
         self._beat_at = 0.0
 
-    def observe(self) -> ObservedStatus:
+    def observe(self) -> ObservedNodeStatus:
         is_first = self._beat is None
         entry = self._entry()
         first_at = self._beat_at
@@ -78,13 +78,13 @@ class RendezvousBackend:
             time.sleep(0.2)
             entry = self._entry()
         if entry is None:
-            return ObservedStatus(ProcessStage.IDLE)
+            return ObservedNodeStatus(ProcessStage.IDLE)
         silence_s = self._silence_s(entry)
         if entry.exit_code is not None or silence_s > VISIBLE_S:
-            return ObservedStatus(ProcessStage.ENDED, entry.exit_code)
+            return ObservedNodeStatus(ProcessStage.ENDED, entry.exit_code)
         if silence_s >= 2 * BEAT_S:
             text = f"no heartbeat for {silence_s:.0f} s: it was killed, or its files arrive late"
-            return ObservedStatus(ProcessStage.TRAINING, failure=NetworkError(text))
+            return ObservedNodeStatus(ProcessStage.TRAINING, failure=NetworkError(text))
         return _training(entry)
 
     def perform(self, action: NodeAction) -> None:
@@ -124,9 +124,9 @@ class SlurmBackend(RendezvousBackend):
         self.output: deque[str] = deque(maxlen=1000)  # lines of the job's output that have not been shown yet
         self._queue = queue
         self._output_file = GrowingFile(job_file(run, host.rank, ".out"))
-        self._history = JobHistory()
+        self._history = JobRestartState()
 
-    def observe(self) -> ObservedStatus:
+    def observe(self) -> ObservedNodeStatus:
         job, doubt = self._job()
         history = read_history(self._run, self.host.rank)
         if history != self._history:
@@ -145,10 +145,10 @@ class SlurmBackend(RendezvousBackend):
         if doubt and not is_finished and (history.exit_code is None or isinstance(doubt, SlurmUnanswered)):
             raise doubt
         if job is not None and history.job not in ("", job.id):
-            history = JobHistory()
+            history = JobRestartState()
         observed_status = self._ended(job, history)
         if is_finished and observed_status.exit_code == ExitCode.STOPPED:  # It was queued when the run ended.
-            return ObservedStatus(ProcessStage.ENDED, ExitCode.FINISHED)
+            return ObservedNodeStatus(ProcessStage.ENDED, ExitCode.FINISHED)
         if observed_status.exit_code not in FINISHED_CODES and self._lacked_memory(job, history):
             failure = Error(f"its job has needed more memory than Slurm had given it. {memory_advice(history)}")
             return replace(observed_status, exit_code=ExitCode.UNEXPECTED, failure=failure)
@@ -176,7 +176,7 @@ class SlurmBackend(RendezvousBackend):
             self._queue.forget()
         if not job.is_running:  # A queued job can't write its own history, and Slurm will soon forget it.
             with suppress(OSError):
-                history = JobHistory(job=job.id, exit_code=ExitCode.STOPPED, is_stopped=True)
+                history = JobRestartState(job=job.id, exit_code=ExitCode.STOPPED, is_stopped=True)
                 write_history(self._run, self.host.rank, history)
 
     def _job(self) -> tuple[Job | None, SlurmStateUnknown | None]:
@@ -189,7 +189,7 @@ class SlurmBackend(RendezvousBackend):
             return None, SlurmStateUnknown(f"another cluster of the federation has taken its job {job.id}.")
         return job, None
 
-    def _lacked_memory(self, job: Job | None, history: JobHistory) -> bool:
+    def _lacked_memory(self, job: Job | None, history: JobRestartState) -> bool:
         """Returns whether Slurm has killed the job for exceeding its memory limit.
 
         The job's output still shows this after Slurm has forgotten the job.
@@ -215,10 +215,10 @@ class SlurmBackend(RendezvousBackend):
         quote = " ".join(lines[-_QUOTED_LINES:]) or "none"
         return ConfigError(f"its job has ended before it started the node. Check --setup and --python. Output: {quote}")
 
-    def _in_queue(self, job: Job) -> ObservedStatus:
+    def _in_queue(self, job: Job) -> ObservedNodeStatus:
         if job.is_running or job.is_ending:
             entry = self._entry()
-            observed_status = ObservedStatus(ProcessStage.TRAINING, phase=Phase.LEAVING if job.is_ending else "")
+            observed_status = ObservedNodeStatus(ProcessStage.TRAINING, phase=Phase.LEAVING if job.is_ending else "")
             if entry and entry.job == job.id and entry.exit_code is None and job.is_running:
                 observed_status = _training(entry)
             return replace(observed_status, job=job.id, machine=job.machine)
@@ -228,23 +228,23 @@ class SlurmBackend(RendezvousBackend):
                 f"Slurm will not start its job as it is: {job.reason}. Stop the run, and repeat "
                 "the command with other options in --slurm."
             )
-        return ObservedStatus(ProcessStage.QUEUED, failure=failure, job=job.id, reason=job.reason or job.state)
+        return ObservedNodeStatus(ProcessStage.QUEUED, failure=failure, job=job.id, reason=job.reason or job.state)
 
-    def _ended(self, job: Job | None, history: JobHistory) -> ObservedStatus:
+    def _ended(self, job: Job | None, history: JobRestartState) -> ObservedNodeStatus:
         """Returns the status of a node whose job has ended. ``job`` is None if squeue doesn't list one any more."""
         if history.exit_code is not None:
             failure = Error(printable(history.problem)) if history.problem else None
-            return ObservedStatus(ProcessStage.ENDED, history.exit_code, failure, job=printable(history.job))
+            return ObservedNodeStatus(ProcessStage.ENDED, history.exit_code, failure, job=printable(history.job))
         may_have_failed = job is None or (job.state in ("FAILED", "TIMEOUT") and job.exit_code not in _REPORTED)
         if may_have_failed and (failure := self._failure_in_output()):
-            return ObservedStatus(ProcessStage.ENDED, failure.exit_code, failure, job=job.id if job else "")
+            return ObservedNodeStatus(ProcessStage.ENDED, failure.exit_code, failure, job=job.id if job else "")
         if job is None:
             return (
-                ObservedStatus(ProcessStage.ENDED, ExitCode.STOPPED)
+                ObservedNodeStatus(ProcessStage.ENDED, ExitCode.STOPPED)
                 if history.job
-                else ObservedStatus(ProcessStage.IDLE)
+                else ObservedNodeStatus(ProcessStage.IDLE)
             )
-        observed_status = ObservedStatus(ProcessStage.ENDED, job.exit_code or None, job=job.id, machine=job.machine)
+        observed_status = ObservedNodeStatus(ProcessStage.ENDED, job.exit_code or None, job=job.id, machine=job.machine)
         if job.state == "COMPLETED":  # Its history file may not be visible yet.
             return replace(observed_status, exit_code=ExitCode.FINISHED)
         if not job.has_failed:
@@ -260,7 +260,7 @@ class SlurmBackend(RendezvousBackend):
         return replace(observed_status, exit_code=ExitCode.USAGE, failure=failure)
 
 
-def _training(entry: RendezvousEntry) -> ObservedStatus:
+def _training(entry: RendezvousEntry) -> ObservedNodeStatus:
     """Returns the observed status of a live process, with the ``Status`` from its rendezvous ``entry``."""
     status = None
     with suppress(codec.ProtocolError):
@@ -268,11 +268,11 @@ def _training(entry: RendezvousEntry) -> ObservedStatus:
     machine = printable(entry.machine)
     if not isinstance(status, Status):
         phase = Phase.LEAVING if entry.cluster_env_steps and not entry.answers else ""
-        return ObservedStatus(ProcessStage.TRAINING, phase=phase, machine=machine)
+        return ObservedNodeStatus(ProcessStage.TRAINING, phase=phase, machine=machine)
     # Membership is elastic here, so only the live nodes count as peers.
     live = tuple(peer for peer in status.peers if peer.liveness == Liveness.ALIVE)
     status = replace(status, peers=live)
-    return ObservedStatus(ProcessStage.TRAINING, phase=status.reported_state.phase, status=status, machine=machine)
+    return ObservedNodeStatus(ProcessStage.TRAINING, phase=status.reported_state.phase, status=status, machine=machine)
 
 
 def queue_of(run: Path) -> RunJobCache:

@@ -32,7 +32,7 @@ from pydantic import BaseModel, ValidationError
 
 from zpala.cluster.restart_policy import RESTARTS_MAX, STABLE_S, plan_restart
 from zpala.cluster.slurm.commands import LIMIT_S, Job, RunJobCache, SlurmClient, job_file
-from zpala.cluster.slurm.script import JOB_VARIABLES, ScriptSlurmClient
+from zpala.cluster.slurm.script import JOB_VARIABLES, SlurmProxyClient
 from zpala.cluster.timeouts import CHECKPOINT_S
 from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, SlurmUnanswered, describe_status
 from zpala.runs.code_snapshot import snapshot_variables
@@ -54,7 +54,7 @@ REQUEUE_S = 600.0  # longest time for which a requeue is tried while Slurm doesn
 FINAL_CODES = (ExitCode.NETWORK, ExitCode.NUMERICAL)
 
 
-class JobHistory(BaseModel):
+class JobRestartState(BaseModel):
     """The state that a node's Slurm job keeps across restarts and requeues. The launcher reads it for its reports."""
 
     job: str = ""
@@ -69,23 +69,23 @@ class JobHistory(BaseModel):
     problem: str = ""  # the reason why the job has ended before the end of the run, with advice
 
 
-def read_history(run: Path, rank: int) -> JobHistory:
+def read_history(run: Path, rank: int) -> JobRestartState:
     """Reads the restart state that the Slurm job of the node ``rank`` has saved, or returns an empty one."""
     with suppress(OSError, ValidationError):
-        return JobHistory.model_validate_json(job_file(run, rank, ".json").read_bytes())
-    return JobHistory()
+        return JobRestartState.model_validate_json(job_file(run, rank, ".json").read_bytes())
+    return JobRestartState()
 
 
-def write_history(run: Path, rank: int, history: JobHistory) -> None:
+def write_history(run: Path, rank: int, history: JobRestartState) -> None:
     write_atomically(job_file(run, rank, ".json"), history.model_dump_json())
 
 
-def memory_advice(history: JobHistory) -> str:
+def memory_advice(history: JobRestartState) -> str:
     amount = f"--mem={2 * history.memory_mb}M, twice as much as now," if history.memory_mb else "a larger --mem"
     return f"Repeat the command with {amount} in --slurm, or with fewer simulators."
 
 
-def _describe_failures(history: JobHistory) -> str:
+def _describe_failures(history: JobRestartState) -> str:
     end = history.last_end or "has lost its machine"
     advice = f" {memory_advice(history)}" if "out of memory" in end or "memory limit" in end else ""
     return (
@@ -387,12 +387,12 @@ def main(run: str, rank: str, checkpoint_s: str, *exported: str) -> int:
     """Supervises the node ``rank`` inside its Slurm job. ``exported`` names the environment variables of --export."""
     slurm: SlurmClient
     try:
-        slurm = ScriptSlurmClient()
+        slurm = SlurmProxyClient()
         slurm.import_variables([*JOB_VARIABLES, *exported])
     except Error as error:
         slurm = SlurmClient.of_this_shell()  # Outside a container, the job can call Slurm itself.
         if "SLURM_JOB_ID" not in os.environ or not shutil.which("scontrol"):
-            write_history(Path(run), int(rank), JobHistory(exit_code=error.exit_code, problem=str(error)))
+            write_history(Path(run), int(rank), JobRestartState(exit_code=error.exit_code, problem=str(error)))
             return error.exit_code
     return JobSupervisor(Path(run), int(rank), float(checkpoint_s), slurm).run()
 

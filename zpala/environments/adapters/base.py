@@ -48,7 +48,7 @@ class EnvAdapter(ABC):
     agents: Sequence[Hashable] = ()  # the possible agents of a ``ParallelEnv``
     format: StorageFormat  # It is final only after the first reset, which reveals any action masks.
     acting: NDArray[np.bool_] | None = None  # whether each agent's next action will be used
-    past_actions: NDArray[np.float32] | None = None  # each slot's ``ActionMemory`` averages, after a step
+    past_actions: NDArray[np.float32] | None = None  # each slot's ``PastActionAverages`` averages, after a step
     resets_itself = False  # whether ``step`` also begins the next episodes
     claimed_ids: Collection[int] = ()  # the ``id()`` of each unwrapped environment that this adapter owns
 

@@ -20,7 +20,7 @@ from zpala.environments.adapters.base import EnvAdapter, SingleEnvAdapter
 from zpala.environments.adapters.instance_identity import PARAMETER, Instance
 from zpala.environments.adapters.multi_agent import PettingZooAdapter
 from zpala.environments.adapters.vector import NAME_ONE_ENVIRONMENT, VectorEnvAdapter
-from zpala.environments.registry import OLD_GYM, AtariGame, Factory, resolve
+from zpala.environments.registry import OLD_GYM, AtariGame, EnvFactory, resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.spaces.observations import describe_spaces
 from zpala.environments.spaces.storage_format import StorageFormat, spec_of
@@ -61,7 +61,7 @@ def is_vector(settings: EnvironmentConfig) -> bool:
 def takes_num_envs(env_id: str) -> bool:
     """Returns whether ``env_id`` names the user's factory of a vector environment."""
     named = resolve(env_id)
-    return isinstance(named, Factory) and "num_envs" in inspect.signature(named.make).parameters
+    return isinstance(named, EnvFactory) and "num_envs" in inspect.signature(named.make).parameters
 
 
 def has_step_limit(settings: EnvironmentConfig) -> bool:
@@ -75,7 +75,7 @@ def takes_instance(env_id: str) -> bool:
     named = resolve(env_id)
     if isinstance(named, AtariGame):
         return False
-    make: Any = named.make if isinstance(named, Factory) else gymnasium.registry[named].entry_point
+    make: Any = named.make if isinstance(named, EnvFactory) else gymnasium.registry[named].entry_point
     if isinstance(make, str):
         with _constructing(env_id):
             make = load_env_creator(make)
@@ -118,7 +118,7 @@ def create_simulator(
         args["num_envs"] = num_envs
     env: Any
     with _constructing(settings.id):
-        if isinstance(named, Factory):
+        if isinstance(named, EnvFactory):
             env = named.make(**args)
         elif vector:
             env = gymnasium.make_vec(named, vectorization_mode="vector_entry_point", **args)
@@ -214,7 +214,7 @@ def _protocol(settings: EnvironmentConfig) -> str:
     named = resolve(settings.id)
     if isinstance(named, AtariGame):
         return f"atari {named.rom}, {atari_protocol(settings)}, life_loss={settings.life_loss}"
-    words = [named.name if isinstance(named, Factory) else named]
+    words = [named.name if isinstance(named, EnvFactory) else named]
     words += [f"{key}={settings.args[key]!r}" for key in sorted(settings.args)]
     if settings.max_episode_steps is not None:
         words.append(f"max_episode_steps={settings.max_episode_steps}")

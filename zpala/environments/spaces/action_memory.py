@@ -19,7 +19,7 @@ PART = "past_actions"  # the name of the averages among the parts of an observat
 TIME_CONSTANTS = (4, 16)  # in steps
 
 
-class ActionMemory:
+class PastActionAverages:
     """Computes ``size`` exponential moving averages of past actions, which are 0 when an episode begins.
 
     A bounded continuous action is scaled to [-1, 1], and a discrete action is one-hot encoded.

@@ -15,7 +15,7 @@ import numpy as np
 from gymnasium import spaces
 from numpy.typing import NDArray
 
-from zpala.environments.spaces.action_memory import PART, ActionMemory
+from zpala.environments.spaces.action_memory import PART, PastActionAverages
 from zpala.environments.spaces.actions import CHOICES_MAX, action_space, for_simulator
 from zpala.environments.spaces.observations import ONE_HOT_MAX, ObservationEncoder
 from zpala.errors import UnsupportedEnvironment
@@ -42,7 +42,7 @@ class StorageFormat:
         self.observation_space = observation_space
         self.action_space = action_space
         self.agents = agents
-        self.memory = ActionMemory(action_space) if spec.action_memory else None
+        self.memory = PastActionAverages(action_space) if spec.action_memory else None
         self.encoder = ObservationEncoder(observation_space, self.memory.size if self.memory else 0)
         self.for_simulator = for_simulator(action_space)
 
@@ -124,7 +124,7 @@ def spec_of(
     """Describes Gymnasium's spaces as tensors. Raises UnsupportedEnvironment with advice."""
     actions = action_space(action)
     try:
-        encoder = ObservationEncoder(observation, ActionMemory(action).size if action_memory and actions else 0)
+        encoder = ObservationEncoder(observation, PastActionAverages(action).size if action_memory and actions else 0)
     except ValueError as error:
         options = " or ".join(f'--wrapper "{name}"' for name in _helpful_wrappers(observation))
         advice = "Write a gymnasium.ObservationWrapper and name it: --wrapper path/to/file.py:Class"

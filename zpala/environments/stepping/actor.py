@@ -18,7 +18,7 @@ import zmq
 
 from zpala.environments.stepping.crashes import Crash
 from zpala.environments.stepping.runner import EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
-from zpala.environments.stepping.timeouts import CallKind, CallTimeouts
+from zpala.environments.stepping.timeouts import EnvCallKind, EnvCallTimeouts
 from zpala.environments.stepping.worker import WorkerLost, WorkerProcess
 from zpala.rl.rollout import StepOutputs
 from zpala.system.process_tuning import flush_denormals
@@ -28,22 +28,22 @@ from zpala.transport import sockets
 _socket_numbers = itertools.count()
 
 
-class ActiveCall(NamedTuple):
+class ActiveEnvCall(NamedTuple):
     """The environment call (such as a step or reset) that an actor is making, and its start time."""
 
     simulator: int
-    call: CallKind
+    call: EnvCallKind
     since: float
 
 
-class Actor:
+class ActorThread:
     """A thread that starts and steps some of the pool's environments, directly or through a worker process.
 
     It serves one request at a time, and doesn't run the policy.
     """
 
-    def __init__(self, job: RunnerSpec, in_worker: bool, limits: CallTimeouts) -> None:
-        self.active_call: ActiveCall | None = None  # Only the actor's thread writes it.
+    def __init__(self, job: RunnerSpec, in_worker: bool, limits: EnvCallTimeouts) -> None:
+        self.active_call: ActiveEnvCall | None = None  # Only the actor's thread writes it.
         self.limits = limits
         self._job = job
         self._runner = None if in_worker else EnvRunner(job, self._announce)
@@ -51,7 +51,7 @@ class Actor:
         self._needs_new_worker = False
         self._work: tuple[RunnerRequest, StepOutputs | None]
         self._result: RunnerReply | BaseException
-        self._abandoned: tuple[ActiveCall, str] | None = None  # an abandoned call, and the reason
+        self._abandoned: tuple[ActiveEnvCall, str] | None = None  # an abandoned call, and the reason
         self._is_stopping = False
         self._has_replied = False
         address = f"inproc://actor-{next(_socket_numbers)}"
@@ -86,7 +86,7 @@ class Actor:
             raise self._result
         return self._result
 
-    def abandon(self, active_call: ActiveCall, problem: str) -> None:
+    def abandon(self, active_call: ActiveEnvCall, problem: str) -> None:
         """Aborts the wait for a worker's environment call. The reply then reports a crash with message ``problem``."""
         self._abandoned = (active_call, problem)
 
@@ -137,11 +137,11 @@ class Actor:
         if self._needs_new_worker:
             self._close_worker()
         if request.starts:
-            self._announce(request.starts[0].simulator, CallKind.SPAWN)
+            self._announce(request.starts[0].simulator, EnvCallKind.SPAWN)
         elif request.steps:
-            self._announce(request.steps[0], CallKind.STEP)
+            self._announce(request.steps[0], EnvCallKind.STEP)
         else:
-            self._announce(0, CallKind.INSPECT)
+            self._announce(0, EnvCallKind.INSPECT)
         if self._worker is None:
             try:
                 self._worker = WorkerProcess(self._job, self._announce, self._is_abandoned)
@@ -174,22 +174,22 @@ class Actor:
 
     def _close_worker(self) -> None:
         if self._worker is not None:
-            self.active_call = ActiveCall(0, CallKind.CLOSE, time.monotonic())
+            self.active_call = ActiveEnvCall(0, EnvCallKind.CLOSE, time.monotonic())
             self._worker.close()
             self._worker = self.active_call = None
             self._needs_new_worker = False
 
     def _is_abandoned(self) -> bool:
         active_call = self.active_call
-        if self._is_stopping and active_call is not None and active_call.call is not CallKind.CLOSE:
+        if self._is_stopping and active_call is not None and active_call.call is not EnvCallKind.CLOSE:
             return True
         return self._abandoned is not None and self._abandoned[0] is active_call
 
-    def _announce(self, simulator: int, call: CallKind) -> None:
+    def _announce(self, simulator: int, call: EnvCallKind) -> None:
         now = self._end_call()
-        if self._is_stopping and call is not CallKind.CLOSE:
+        if self._is_stopping and call is not EnvCallKind.CLOSE:
             raise KeyboardInterrupt  # The runner doesn't catch it, so the remaining calls are skipped.
-        self.active_call = ActiveCall(simulator, call, now)
+        self.active_call = ActiveEnvCall(simulator, call, now)
 
     def _end_call(self) -> float:
         now = time.monotonic()
@@ -205,10 +205,10 @@ class ActorRuntime:
     def now(self) -> float:
         return time.monotonic()
 
-    def actor(self, job: RunnerSpec, in_worker: bool, limits: CallTimeouts) -> Actor:
-        return Actor(job, in_worker, limits)
+    def actor(self, job: RunnerSpec, in_worker: bool, limits: EnvCallTimeouts) -> ActorThread:
+        return ActorThread(job, in_worker, limits)
 
-    def answered(self, actors: Sequence[Actor], wait_s: float) -> list[Actor]:
+    def answered(self, actors: Sequence[ActorThread], wait_s: float) -> list[ActorThread]:
         """Waits at most ``wait_s`` seconds for a reply, and returns the actors that have one."""
         if not actors:
             time.sleep(wait_s)

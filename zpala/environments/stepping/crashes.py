@@ -18,7 +18,7 @@ from typing import NoReturn
 
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.step_validation import NonFiniteError
-from zpala.environments.stepping.timeouts import CallKind, RetryState, outage_s
+from zpala.environments.stepping.timeouts import EnvCallKind, RestartBackoff, outage_s
 from zpala.errors import ConfigError, EnvironmentFailed, UnsupportedEnvironment
 from zpala.system.user_code.imports import describe, install_advice
 from zpala.system.waiting import NOTICE_INTERVAL_S
@@ -43,7 +43,7 @@ class Crash:
     """
 
     simulator: int  # its index within its actor
-    call: CallKind
+    call: EnvCallKind
     problem: str
     traceback: str = ""
     culprits: Sequence[int] = (0,)  # the instance's environments whose actions may be the cause
@@ -54,7 +54,7 @@ class Crash:
     advice: str = ""  # the remedy if the environment instance can't be created
 
     @classmethod
-    def of(cls, error: BaseException, simulator: int, call: CallKind, is_vector: bool) -> Crash:
+    def of(cls, error: BaseException, simulator: int, call: EnvCallKind, is_vector: bool) -> Crash:
         """Builds a ``Crash`` from the exception of an environment call.
 
         For a vector environment, ``culprits`` (the sub-environments at fault) is known only for a ``NonFiniteError``.
@@ -114,21 +114,21 @@ class CrashMonitor:
         self._crashed_episodes += 1
         self._shortest_crashed = min(self._shortest_crashed, length)
 
-    def judge(self, crash: Crash, where: str, retry_states: Sequence[RetryState], longest: int, now: float) -> None:
+    def judge(self, crash: Crash, where: str, retry_states: Sequence[RestartBackoff], longest: int, now: float) -> None:
         """Logs an environment's crash, or raises the error that ends the zpala command if it shouldn't be retried.
 
         ``where`` is the message's prefix, which names the environment. ``longest`` is the length of the longest
         episode so far, finished or not.
         """
-        if crash.call is CallKind.CONTROL:
+        if crash.call is EnvCallKind.CONTROL:
             if crash.is_timeout or not crash.ended_worker:  # A retry wouldn't help.
                 raise controller_error(self._settings, crash.problem, where) from crash.cause
             # The controller may not be at fault: the OOM killer, for example, can kill a worker at any time.
             where += f", in the controller {self._settings.controller_label}"
-        is_start = crash.call not in (CallKind.STEP, CallKind.RESET, CallKind.CONTROL, CallKind.INSPECT)
+        is_start = crash.call not in (EnvCallKind.STEP, EnvCallKind.RESET, EnvCallKind.CONTROL, EnvCallKind.INSPECT)
         if crash.is_unsupported:
             raise UnsupportedEnvironment(f"{where}: {crash.problem}")
-        if crash.call is CallKind.INSPECT or (self._strict and not is_start):
+        if crash.call is EnvCallKind.INSPECT or (self._strict and not is_start):
             self._fail(crash, where)
         is_proven = not self._strict and (self.has_stepped or (is_start and self.has_started))
         # Environment instances that start together may compete for a port, so each gets a second attempt.
@@ -160,7 +160,7 @@ class CrashMonitor:
 
     def _fail(self, crash: Crash, where: str, reason: str = "") -> NoReturn:
         """Raises the crash as EnvironmentFailed, or as ConfigError if the instance can't be created at all."""
-        if crash.call is not CallKind.CREATE or reason:
+        if crash.call is not EnvCallKind.CREATE or reason:
             raise EnvironmentFailed(f"{where}: {crash.problem}{reason}") from crash.cause
         args = self._settings.args
         given = ", ".join(f"{name}={value!r}" for name, value in args.items()) or "no arguments"

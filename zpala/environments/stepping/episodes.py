@@ -16,7 +16,7 @@ class Episode(NamedTuple):
     return_: float  # the sum of its rewards, before any wrapper or clipping changed them
     length: int
     metrics: Mapping[str, float] = {}  # see ``episode_metrics.py``
-    env_args: Mapping[str, Any] = {}  # the overrides of ``Pool.set_args`` at the episode's start
+    env_args: Mapping[str, Any] = {}  # the overrides of ``EnvironmentPool.set_args`` at the episode's start
     crashed: bool = False
     seed: int | None = None  # None unless the pool seeds every episode
 
@@ -25,7 +25,7 @@ class EpisodeTracker:
     """Sums the rewards and steps of each environment's running episode."""
 
     def __init__(self, num_envs: int) -> None:
-        self.positions = np.zeros((num_envs, 3), np.int64)  # see ``Pool.positions``
+        self.positions = np.zeros((num_envs, 3), np.int64)  # see ``EnvironmentPool.positions``
         self._restarts, self._episodes, self.lengths = self.positions.T
         self._restarts[:] = -1
         self.longest = 0  # the longest episode that has ended, by a crash or not

@@ -3,10 +3,10 @@
 The pool divides the environment instances into *groups*, one for each actor thread. ``send`` starts a group's step,
 and ``recv`` collects what has finished. The pool also handles all timeouts and failures:
 
-* **A call that never returns** is detected by ``_check_calls``, with the timeout ``CallTimeouts.limit_s``. A worker
+* **A call that never returns** is detected by ``_check_calls``, with the timeout ``EnvCallTimeouts.limit_s``. A worker
   is then killed, and the call counts as a crash. A thread can't be killed, so without workers the command ends.
 * **A crash** is handled by ``_take_crash``. The episode is truncated at its last good observation,
-  or terminated with ``environment.crash_penalty``. ``RetryState`` decides when the next attempt is due.
+  or terminated with ``environment.crash_penalty``. ``RestartBackoff`` decides when the next attempt is due.
 * **While an environment instance is down**, its steps are not valid. The first observation of its replacement
   becomes the next observation of its last step.
 """
@@ -31,11 +31,11 @@ from zpala.environments.adapters.create import is_vector, takes_num_envs
 from zpala.environments.adapters.instance_identity import Instance
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.spaces.storage_format import StorageFormat
-from zpala.environments.stepping.actor import ActiveCall, Actor, ActorRuntime
+from zpala.environments.stepping.actor import ActiveEnvCall, ActorRuntime, ActorThread
 from zpala.environments.stepping.crashes import Crash, CrashMonitor, controller_error
 from zpala.environments.stepping.episodes import Episode, EpisodeTracker
-from zpala.environments.stepping.runner import RunnerReply, RunnerRequest, RunnerSpec, StartRequest, StartResult
-from zpala.environments.stepping.timeouts import PATIENCE, CallKind, CallTimeouts, RetryState, outage_s
+from zpala.environments.stepping.runner import EnvStartRequest, EnvStartResult, RunnerReply, RunnerRequest, RunnerSpec
+from zpala.environments.stepping.timeouts import PATIENCE, EnvCallKind, EnvCallTimeouts, RestartBackoff, outage_s
 from zpala.environments.stepping.worker import INTERRUPT_S
 from zpala.environments.wrapping.attribute_overrides import ANY_NAME, Arguments
 from zpala.environments.wrapping.wrapper_state import WrapperState
@@ -60,7 +60,7 @@ class PoolOptions:
     actors: int = 1  # the number of threads, if there are no workers
     threads: int = 1  # for Atari games
     format: StorageFormat | None = None  # the preflight check's format; with None, the first instance determines it
-    kept: Actor | None = None  # The preflight check's actor, whose open instance is reused as the first one.
+    kept: ActorThread | None = None  # The preflight check's actor, whose open instance is reused as the first one.
     states: Sequence[WrapperState] = ()  # initial wrapper states, cycled if there are fewer than instances
     frozen: bool = False  # whether the wrappers' running statistics are frozen
     # Seed every episode, so that it doesn't depend on the actions in earlier ones. Vector environments ignore this.
@@ -78,9 +78,9 @@ class PoolOptions:
 class ActorGroup:
     """The environment instances that one actor thread steps together, and the pool's bookkeeping for them."""
 
-    actor: Actor
+    actor: ActorThread
     simulators: range  # their indices in the pool
-    retry_states: list[RetryState]
+    retry_states: list[RestartBackoff]
     columns: slice = field(init=False)  # the group's slots in the rollout
     row: StepOutputs = field(init=False)  # the group's slice of the row of its latest step
     request: RunnerRequest | None = None  # the request in flight
@@ -88,7 +88,7 @@ class ActorGroup:
     sent_at: float = 0.0
     step_s: float = 0.0  # the mean duration of a step
     state: WrapperState = field(default_factory=dict)  # wrapper state to load before the next step
-    watched: tuple[ActiveCall | None, float] = (None, 0.0)  # the active call, and the seconds waited for it
+    watched: tuple[ActiveEnvCall | None, float] = (None, 0.0)  # the active call, and the seconds waited for it
 
     @property
     def is_up(self) -> bool:
@@ -101,13 +101,15 @@ class ActorGroup:
 
 
 class ReadyGroups(NamedTuple):
-    """The result of ``Pool.recv``: the actor groups that have finished a step, and the episodes that have ended."""
+    """The result of ``EnvironmentPool.recv``: the actor groups that have finished a step, and the episodes that have
+    ended.
+    """
 
     groups: list[ActorGroup]
     episodes: list[Episode]
 
 
-class Pool:
+class EnvironmentPool:
     """Runs n environments: it starts, steps, replaces and closes their instances. It is not thread-safe.
 
     Every method that waits may raise the errors of ``PoolOptions.check``, and
@@ -146,10 +148,10 @@ class Pool:
                 actors = 1
             self._size = self.num_envs // actors
         count = self.num_envs // self._size
-        self._retry_states = [RetryState() for _ in range(count)]
+        self._retry_states = [RestartBackoff() for _ in range(count)]
         self._states = list(islice(cycle(options.states or [{}]), count))
         self._episode_tracker = EpisodeTracker(self.num_envs)
-        self._limits = CallTimeouts(settings) if options.kept is None else options.kept.limits
+        self._limits = EnvCallTimeouts(settings) if options.kept is None else options.kept.limits
         self._monitor = CrashMonitor(settings, self.num_envs, options.strict, options.has_worked)
         self._monitor.has_started = options.format is not None
         self._monitor.has_finished = options.has_finished
@@ -285,9 +287,9 @@ class Pool:
                 active_call = group.actor.active_call
                 if active_call is None:
                     continue
-                is_closing = active_call.call is CallKind.CLOSE
+                is_closing = active_call.call is EnvCallKind.CLOSE
                 waited_s = now - max(began, active_call.since) if is_closing else now - began
-                if waited_s > (self._limits.limit_s(CallKind.CLOSE) if is_closing else INTERRUPT_S):
+                if waited_s > (self._limits.limit_s(EnvCallKind.CLOSE) if is_closing else INTERRUPT_S):
                     if not self.uses_workers:
                         have_all_ended = False
                         break
@@ -296,7 +298,7 @@ class Pool:
                     self._notices.tell(self._describe(group, active_call, now), now)
         return have_all_ended
 
-    def release(self) -> Actor:
+    def release(self) -> ActorThread:
         """Detaches and returns the only actor thread, so that another pool can reuse its open environment instance.
 
         The other pool receives the actor as ``PoolOptions.kept``.
@@ -389,7 +391,7 @@ class Pool:
                 state = self._states[simulator]
                 options = self._options
                 starts.append(
-                    StartRequest(number, instance, seeds, known_format, state, options.frozen, options.reseeds)
+                    EnvStartRequest(number, instance, seeds, known_format, state, options.frozen, options.reseeds)
                 )
         if starts:
             self._request(group, starts=starts)
@@ -453,7 +455,7 @@ class Pool:
         if request.steps and (reply.crashes or len(request.steps) < len(group.retry_states)):
             self._start_due(group, now)
 
-    def _take_start(self, group: ActorGroup, started: StartResult, args: Arguments) -> None:
+    def _take_start(self, group: ActorGroup, started: EnvStartResult, args: Arguments) -> None:
         if self._placeholder is None:
             self._allocate(started)
         own_row = self._row_of(group, started.simulator)
@@ -472,7 +474,7 @@ class Pool:
                 environment, _values(args), self._seeds[environment] if self._reseeds else None
             )
 
-    def _allocate(self, started: StartResult) -> None:
+    def _allocate(self, started: EnvStartResult) -> None:
         """Allocates ``self.row`` and assigns its columns to the actor groups, once the first instance has started."""
         self.format = started.format
         self._placeholder = started.observations[0]
@@ -517,7 +519,7 @@ class Pool:
         simulator = group.simulators[crash.simulator]
         retry_state = self._retry_states[simulator]
         where = self._place(simulator, crash)
-        if crash.call is CallKind.STEP and retry_state.is_up and self._settings.crash_penalty is not None:
+        if crash.call is EnvCallKind.STEP and retry_state.is_up and self._settings.crash_penalty is not None:
             self._penalise(group, crash, self._settings.crash_penalty)
         lost = range(len(group.retry_states)) if crash.ended_worker else [crash.simulator]
         for number in lost:
@@ -582,7 +584,7 @@ class Pool:
             )
             if not self.uses_workers:
                 name = self._name(group.simulators[active_call.simulator])
-                if active_call.call is CallKind.CONTROL:
+                if active_call.call is EnvCallKind.CONTROL:
                     raise controller_error(self._settings, problem, name)
                 raise EnvironmentFailed(f"{name}: {problem}. With --workers, a simulator that hangs is replaced.")
             group.actor.abandon(active_call, problem)
@@ -610,13 +612,13 @@ class Pool:
     def _place(self, simulator: int, crash: Crash) -> str:
         """Returns the prefix of a crash's error message, such as "environment 3 (CartPole-v1), env_step 12"."""
         name = self._name(simulator)
-        if crash.call is CallKind.FIRST_RESET:
+        if crash.call is EnvCallKind.FIRST_RESET:
             return f"{name}, the first reset"
-        if crash.call not in (CallKind.STEP, CallKind.RESET, CallKind.CONTROL):
+        if crash.call not in (EnvCallKind.STEP, EnvCallKind.RESET, EnvCallKind.CONTROL):
             return name
         environment = self._environments(simulator)[min(crash.culprits, default=0)]
         steps = self._episode_tracker.steps_since_start(environment)
-        if crash.call is CallKind.RESET:
+        if crash.call is EnvCallKind.RESET:
             return f"{name}, the reset after env_step {steps:,}"
         return f"{name}, env_step {steps + 1:,}"
 
@@ -631,7 +633,7 @@ class Pool:
                 return self._describe(group, active_call, now)
         return "the simulators"
 
-    def _describe(self, group: ActorGroup, active_call: ActiveCall, now: float) -> str:
+    def _describe(self, group: ActorGroup, active_call: ActiveEnvCall, now: float) -> str:
         name = self._name(group.simulators[active_call.simulator])
         limit_s = self._limits.limit_s(active_call.call)
         waited_s = now - active_call.since

@@ -33,9 +33,9 @@ from zpala.environments.adapters.loop_env import LoopEnv
 from zpala.environments.registry import AtariGame, resolve
 from zpala.environments.settings import WORKERS_MAX, EnvironmentConfig
 from zpala.environments.spaces.storage_format import StorageFormat
-from zpala.environments.stepping.actor import Actor
+from zpala.environments.stepping.actor import ActorThread
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import Pool, PoolOptions
+from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.environments.stepping.worker import INTERRUPT_S
 from zpala.environments.wrapping.unwrap import layers_of
 from zpala.errors import ConfigError, EnvironmentFailed
@@ -62,7 +62,7 @@ class PreflightResult:
     format: StorageFormat
     workers: int
     reason: str  # It explains ``workers``, and completes a sentence after "because".
-    kept: Actor | None = field(default=None, repr=False)  # see ``PoolOptions.kept``
+    kept: ActorThread | None = field(default=None, repr=False)  # see ``PoolOptions.kept``
     start_s: float = 0.0  # the time that the environment instance needed to be created and reset
     failure: str = ""  # the error message if the instance crashed in the check's steps
     time_limit: int | None = None  # the maximum episode length, if the settings or a wrapper set one
@@ -71,7 +71,7 @@ class PreflightResult:
     def spec(self) -> EnvironmentSpec:
         return self.format.spec
 
-    def take_kept(self) -> Actor | None:
+    def take_kept(self) -> ActorThread | None:
         """Hands over the actor whose environment instance the preflight check left open, or None if there is none.
 
         Later calls return None. The caller must pass the actor to an environment pool.
@@ -93,7 +93,7 @@ def preflight_pool(
     options: PoolOptions,
     first_index: int = FIRST_OF_COMMANDS,
     evaluation: bool = False,
-) -> Iterator[Pool]:
+) -> Iterator[EnvironmentPool]:
     """Yields a started environment pool for a short trial, with fixed seeds and temporary folders.
 
     A crash of an environment raises an error instead of being retried.
@@ -101,13 +101,13 @@ def preflight_pool(
     seeds = [FIRST_SEED + environment for environment in range(num_envs)]
     with (
         temporary_instances(num_envs, first_index, evaluation=evaluation) as instances,
-        Pool(settings, instances, seeds, replace(options, strict=True, is_preflight=True)) as pool,
+        EnvironmentPool(settings, instances, seeds, replace(options, strict=True, is_preflight=True)) as pool,
     ):
         pool.start()
         yield pool
 
 
-def random_steps(pool: Pool) -> Iterator[list[Episode]]:
+def random_steps(pool: EnvironmentPool) -> Iterator[list[Episode]]:
     """Steps the pool's environments forever with random legal actions, and yields each step's ended episodes.
 
     An environment's actions don't depend on the number of environments in the pool.
@@ -118,7 +118,7 @@ def random_steps(pool: Pool) -> Iterator[list[Episode]]:
         yield pool.step(pool.format.random_actions(observations, generators))
 
 
-def first_results(pool: Pool) -> NDArray[np.float32]:
+def first_results(pool: EnvironmentPool) -> NDArray[np.float32]:
     """Returns environment 0's latest observation, reward, ``terminated`` and ``truncated`` as one flat vector."""
     row = pool.row.part(slice(pool.format.spec.agents))
     results = (row.next_observation, row.reward, row.terminated, row.truncated)
@@ -212,7 +212,7 @@ def try_environment(
 
 
 def _need_for_workers(
-    settings: EnvironmentConfig, pool: Pool, deterministic: bool, results: list[NDArray[np.float32]]
+    settings: EnvironmentConfig, pool: EnvironmentPool, deterministic: bool, results: list[NDArray[np.float32]]
 ) -> str:
     """Returns the reason why the environment needs worker processes, such as slow steps, or "" if it doesn't.
 
@@ -297,7 +297,7 @@ def _obstacle_to_sharing(settings: EnvironmentConfig, first_index: int, alone: l
 
 def _smallest_pool(
     settings: EnvironmentConfig, first_index: int, options: PoolOptions, evaluation: bool = False
-) -> AbstractContextManager[Pool]:
+) -> AbstractContextManager[EnvironmentPool]:
     workers = min(1, settings.worker_count)
     if settings.workers == "auto" and not is_shipped(settings):
         workers = 1

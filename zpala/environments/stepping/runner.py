@@ -27,7 +27,7 @@ from zpala.environments.scripted_controller import ControllerRunner
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.spaces.storage_format import StorageFormat
 from zpala.environments.stepping.crashes import Crash
-from zpala.environments.stepping.timeouts import CallKind
+from zpala.environments.stepping.timeouts import EnvCallKind
 from zpala.environments.wrapping.attribute_overrides import Arguments
 from zpala.environments.wrapping.wrapper_state import WrapperState, is_finite, load_wrapper_state, read_wrapper_state
 from zpala.errors import ConfigError, UnsupportedEnvironment
@@ -44,7 +44,7 @@ _users: WeakValueDictionary[int, EnvAdapter] = WeakValueDictionary()
 _users_lock = threading.Lock()
 
 # A callback that runs before each call of an environment instance, with the instance's index and the kind of call.
-Announce = Callable[[int, CallKind], None]
+Announce = Callable[[int, EnvCallKind], None]
 
 
 class RunnerSpec(NamedTuple):
@@ -57,7 +57,7 @@ class RunnerSpec(NamedTuple):
     avoids_main_thread: bool = False  # A worker calls the instances outside its main thread, as an actor would.
 
 
-class StartRequest(NamedTuple):
+class EnvStartRequest(NamedTuple):
     """A request to create an environment instance unless it exists, and to begin its first episode."""
 
     simulator: int
@@ -77,7 +77,7 @@ class RunnerRequest(NamedTuple):
     """
 
     args: Arguments  # the attribute overrides to apply at the next reset
-    starts: Sequence[StartRequest] = ()
+    starts: Sequence[EnvStartRequest] = ()
     steps: Sequence[int] = ()  # the environment instances to step
     actions: NDArray[Any] | None = None  # for all slots of the runner
     next_seeds: Sequence[int | None] = ()  # each instance's next episode seed, with ``PoolOptions.reseeds``
@@ -87,7 +87,7 @@ class RunnerRequest(NamedTuple):
     is_preflight: bool = False
 
 
-class StartResult(NamedTuple):
+class EnvStartResult(NamedTuple):
     """A started environment instance's first observations, storage format and writable attribute names."""
 
     simulator: int
@@ -104,7 +104,7 @@ class RunnerReply:
     stepped: NDArray[np.bool_]  # [n], whether the step is valid
     finished: list[int] = field(default_factory=list)  # the instances whose step succeeded
     ended: dict[int, Mapping[str, float]] = field(default_factory=dict)  # metrics by environment
-    started: list[StartResult] = field(default_factory=list)
+    started: list[EnvStartResult] = field(default_factory=list)
     crashes: list[Crash] = field(default_factory=list)
     acting: dict[int, NDArray[np.bool_]] = field(default_factory=dict)  # ``EnvAdapter.acting``
     states: dict[int, WrapperState] = field(default_factory=dict)  # new copies of wrapper states, by instance
@@ -164,7 +164,7 @@ class EnvRunner:
         self._broken: set[int] = set()
         self._programs = SubprocessTracker(job.simulators)
         self._next_copy_at = 0.0
-        self._call = CallKind.CREATE  # the latest call that was announced
+        self._call = EnvCallKind.CREATE  # the latest call that was announced
         self._preflight_calls: list[int] | None = None  # each instance's call count, in a preflight check
 
     def serve(self, request: RunnerRequest, row: StepOutputs | None, reply: RunnerReply) -> None:
@@ -210,18 +210,18 @@ class EnvRunner:
             if request.copies_states or time.monotonic() >= self._next_copy_at:
                 self._copy_states(reply)
         if request.inspect is not None:
-            self._begin_call(0, CallKind.INSPECT)
+            self._begin_call(0, EnvCallKind.INSPECT)
             try:
                 reply.answer = request.inspect(self._simulators[0])
             except (Exception, SystemExit) as error:
                 self._record_crash(0, error, reply)
 
-    def _start(self, start: StartRequest, request: RunnerRequest, reply: RunnerReply) -> None:
+    def _start(self, start: EnvStartRequest, request: RunnerRequest, reply: RunnerReply) -> None:
         job = self._job
         number = start.simulator
         if number in self._broken:
             self._discard(number)
-        self._begin_call(number, CallKind.CREATE)
+        self._begin_call(number, EnvCallKind.CREATE)
         if number not in self._simulators:
             with self._programs.started_by(number):
                 created = create_simulator(job.settings, start.instance, job.size, job.threads)
@@ -232,7 +232,7 @@ class EnvRunner:
         simulator.format = known_format or describe_simulator(job.settings, simulator)
         load_wrapper_state(simulator.env, start.state, fixed=start.frozen)
 
-        self._begin_call(number, CallKind.FIRST_RESET)
+        self._begin_call(number, EnvCallKind.FIRST_RESET)
         simulator.attributes.update(request.args)
         if start.reseeds:
             _seed_global_generators(start.seeds[0] % 2**31)
@@ -251,7 +251,7 @@ class EnvRunner:
             self._propose(number, observations, np.ones(len(observations), np.bool_))
         self.format = simulator.format
         changeable = simulator.attributes.changeable()
-        reply.started.append(StartResult(number, self.format, observations, changeable))
+        reply.started.append(EnvStartResult(number, self.format, observations, changeable))
         if simulator.acting is not None:
             reply.acting[number] = simulator.acting
 
@@ -259,7 +259,7 @@ class EnvRunner:
         self, number: int, actions: NDArray[Any], row: StepOutputs, request: RunnerRequest, reply: RunnerReply
     ) -> None:
         simulator = self._simulators[number]
-        self._begin_call(number, CallKind.STEP)
+        self._begin_call(number, EnvCallKind.STEP)
         if request.state:
             load_wrapper_state(simulator.env, request.state)
         if simulator.resets_itself:
@@ -282,7 +282,7 @@ class EnvRunner:
         if outcome.failure is not None:
             raise outcome.failure
         if outcome.ended and not simulator.resets_itself:
-            self._begin_call(number, CallKind.RESET)
+            self._begin_call(number, EnvCallKind.RESET)
             simulator.attributes.update(request.args)
             seeds = []
             if request.next_seeds and (seed := request.next_seeds[number]) is not None:
@@ -304,7 +304,7 @@ class EnvRunner:
         """
         simulator = self._simulators[number]
         setting = self._job.settings.controller
-        self._begin_call(number, CallKind.CONTROL)
+        self._begin_call(number, EnvCallKind.CONTROL)
         if number not in self._controllers and setting is not None:
             if isinstance(setting, str) and simulator.own_action_space != simulator.action_space:
                 raise ConfigError(
@@ -315,7 +315,7 @@ class EnvRunner:
             self._controllers[number] = ControllerRunner(setting, simulator.format)
         self._controllers[number].propose(simulator.own_observations(), rows, begins)
 
-    def _begin_call(self, number: int, call: CallKind) -> None:
+    def _begin_call(self, number: int, call: EnvCallKind) -> None:
         self._call = call
         self._announce(number, call)
         if self._preflight_calls is not None:
@@ -356,6 +356,6 @@ class EnvRunner:
         self._controllers.pop(number, None)
         if (simulator := self._simulators.pop(number, None)) is not None:
             _release(simulator)
-            self._begin_call(number, CallKind.CLOSE)
+            self._begin_call(number, EnvCallKind.CLOSE)
             with suppress(Exception, SystemExit):  # A broken environment instance can raise anything.
                 simulator.env.close()

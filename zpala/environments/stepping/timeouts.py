@@ -15,7 +15,7 @@ FIRST_PAUSE_S = 0.25
 LONGEST_PAUSE_S = 10.0  # This cap on the backoff bounds the recovery delay after an outage.
 
 
-class CallKind(Enum):
+class EnvCallKind(Enum):
     """The kinds of environment calls that have a timeout. Each value completes "waiting for environment 3 ..."."""
 
     SPAWN = "to get its worker process"
@@ -28,7 +28,7 @@ class CallKind(Enum):
     CLOSE = "to close"
 
 
-class CallTimeouts:
+class EnvCallTimeouts:
     """Computes each environment call's timeout from ``environment.timeout_s`` and the longest call so far."""
 
     def __init__(self, settings: EnvironmentConfig) -> None:
@@ -36,31 +36,31 @@ class CallTimeouts:
         self.longest_step_s = 0.0
         self.longest_s = 0.0
 
-    def returned(self, call: CallKind, seconds: float) -> None:
+    def returned(self, call: EnvCallKind, seconds: float) -> None:
         """Records a finished environment call's duration, which may extend the timeouts. Any thread may call it."""
-        if seconds > self.longest_step_s and call is CallKind.STEP:
+        if seconds > self.longest_step_s and call is EnvCallKind.STEP:
             self.longest_step_s = seconds
-        if seconds > self.longest_s and call is not CallKind.SPAWN:
+        if seconds > self.longest_s and call is not EnvCallKind.SPAWN:
             self.longest_s = seconds
 
-    def limit_s(self, call: CallKind) -> float:
+    def limit_s(self, call: EnvCallKind) -> float:
         """Returns the current timeout in seconds for this kind of environment call."""
         settings = self._settings
         match call:
-            case CallKind.SPAWN:
+            case EnvCallKind.SPAWN:
                 return START_LIMIT_S
-            case CallKind.STEP:
+            case EnvCallKind.STEP:
                 return max(settings.timeout_s, PATIENCE * self.longest_step_s)
-            case CallKind.CLOSE | CallKind.CONTROL:
+            case EnvCallKind.CLOSE | EnvCallKind.CONTROL:
                 return settings.timeout_s
-            case CallKind.RESET:  # Many environments restart their solver for every episode.
+            case EnvCallKind.RESET:  # Many environments restart their solver for every episode.
                 return max(settings.timeout_s, PATIENCE * self.longest_s)
             case _:
                 return max(settings.start_limit_s, PATIENCE * self.longest_s)
 
 
 @dataclass(slots=True)
-class RetryState:
+class RestartBackoff:
     """The failure count and restart backoff of one environment instance, which carry over to its replacements."""
 
     is_up: bool = False  # whether it is in an episode
@@ -82,6 +82,6 @@ class RetryState:
             self.retry_at = now + min(FIRST_PAUSE_S * 2**doublings, LONGEST_PAUSE_S)
 
 
-def outage_s(retry_states: Iterable[RetryState], now: float) -> float:
+def outage_s(retry_states: Iterable[RestartBackoff], now: float) -> float:
     """Returns the seconds for which all environment instances have been failing, or 0 if any is not."""
     return now - max(retry_state.failing_since if retry_state.failures else now for retry_state in retry_states)

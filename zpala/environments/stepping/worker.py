@@ -24,7 +24,7 @@ from threadpoolctl import threadpool_limits
 
 from zpala.environments.registry import resolve
 from zpala.environments.stepping.runner import Announce, EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
-from zpala.environments.stepping.timeouts import CallKind
+from zpala.environments.stepping.timeouts import EnvCallKind
 from zpala.errors import ConfigError
 from zpala.rl.rollout import StepOutputs
 from zpala.rl.seeding import seed_process
@@ -45,7 +45,7 @@ class WorkerMessage(NamedTuple):
     reply: RunnerReply  # the results so far
     columns: slice  # the slots of the instance that has just stepped
     row: StepOutputs | None  # the step's values for these slots
-    next_call: tuple[int, CallKind] | None  # None means that the reply is complete.
+    next_call: tuple[int, EnvCallKind] | None  # None means that the reply is complete.
 
 
 class WorkerLost(Exception):
@@ -96,7 +96,7 @@ class WorkerProcess:
             deadline = time.monotonic() + INTERRUPT_S if self._is_busy else None
             while True:  # The loop ends when ``_receive`` raises ``WorkerLost``.
                 next_call = self._receive(deadline).next_call
-                if next_call is not None and next_call[1] is CallKind.CLOSE:
+                if next_call is not None and next_call[1] is EnvCallKind.CLOSE:
                     self._announce(*next_call)
                     deadline = None
 
@@ -168,13 +168,13 @@ class _Server:
         self._reply = RunnerReply.empty(job)
         self._row: StepOutputs | None = None
         self._stepping: int | None = None  # the environment instance whose step has not been sent yet
-        self._expected: tuple[int, CallKind] | None = None  # a call that the actor has already announced
+        self._expected: tuple[int, EnvCallKind] | None = None  # a call that the actor has already announced
         self._is_closing = False
         warnings.showwarning = self._keep_warning
 
     def import_module(self) -> None:
         """Imports the environment's module. A ConfigError is reported later, when an instance is created."""
-        self._announce(0, CallKind.CREATE)
+        self._announce(0, EnvCallKind.CREATE)
         added = []
         with warnings.catch_warnings(), suppress(ConfigError):
             warnings.simplefilter("ignore")  # The parent process has already shown the import's warnings.
@@ -206,17 +206,17 @@ class _Server:
             self.import_module()
         elif self._row is None:
             self._row = self._runner.format.empty_row(self._job.simulators * self._job.size)
-        self._expected = (request.steps[0], CallKind.STEP) if request.steps else None
+        self._expected = (request.steps[0], EnvCallKind.STEP) if request.steps else None
         self._runner.serve(request, self._row, self._reply)
         self._send(None)
 
-    def _announce(self, simulator: int, call: CallKind) -> None:
+    def _announce(self, simulator: int, call: EnvCallKind) -> None:
         if (simulator, call) != self._expected:
             self._send((simulator, call))
-        if call in (CallKind.STEP, CallKind.RESET) or (call is CallKind.CONTROL and self._expected):
+        if call in (EnvCallKind.STEP, EnvCallKind.RESET) or (call is EnvCallKind.CONTROL and self._expected):
             self._stepping = simulator
 
-    def _send(self, next_call: tuple[int, CallKind] | None) -> None:
+    def _send(self, next_call: tuple[int, EnvCallKind] | None) -> None:
         columns = slice(0)
         row = None
         if self._stepping is not None and self._row is not None:

@@ -10,8 +10,8 @@ from typing import Protocol
 
 from zpala.experience.progress import ProgressCounters
 from zpala.experience.strategies.pending_steps import Batch
-from zpala.experience.strategies.strategy import TURN_S, GossipLink, RoundSettings, Sampler, Strategy
-from zpala.gossip.messages import LogId
+from zpala.experience.strategies.strategy import TURN_S, BatchingSettings, EnvironmentStepper, GossipLink, Strategy
+from zpala.gossip.messages import ExperienceLogId
 
 
 class LearningRateScaling(Protocol):
@@ -37,8 +37,8 @@ class OwnRollouts(Strategy):
 
     def __init__(
         self,
-        settings: RoundSettings,
-        log: LogId,
+        settings: BatchingSettings,
+        log: ExperienceLogId,
         progress: ProgressCounters,
         scaling: LearningRateScaling,
         *,
@@ -53,7 +53,7 @@ class OwnRollouts(Strategy):
     def begin_round(self, link: GossipLink) -> float:
         return self._scaling.begin(link)
 
-    def advance(self, sampler: Sampler, link: GossipLink) -> bool:
+    def advance(self, sampler: EnvironmentStepper, link: GossipLink) -> bool:
         if self.is_full:
             return True
         sampler.start_steps()

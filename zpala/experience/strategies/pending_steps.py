@@ -13,14 +13,14 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
-from zpala.gossip.messages import Count, LogId
+from zpala.gossip.messages import Count, ExperienceLogId
 
 ALL_SLOTS = -1
 
-Stream = tuple[LogId, int]  # a log and a slot, which is one environment, or one agent of one
+Stream = tuple[ExperienceLogId, int]  # a log and a slot, which is one environment, or one agent of one
 # The consumer offsets of each log: a common offset under the key ``ALL_SLOTS``, and the offset of each slot that is
 # ahead of the common one. An offset is the position before which no transition is pending.
-Positions = list[tuple[LogId, dict[int, Count]]]
+Positions = list[tuple[ExperienceLogId, dict[int, Count]]]
 
 
 class EncodedTransition(NamedTuple):
@@ -49,12 +49,12 @@ class PendingSteps:
 
     def __init__(self, on_used: Callable[[Stream, list[EncodedTransition]], None]) -> None:
         self.streams: Batch = {}
-        self.lengths: Counter[LogId] = Counter()
-        self.waiting: Counter[LogId] = Counter()  # the number of pending transitions in each log
-        self._offsets: dict[LogId, dict[int, int]] = {}
+        self.lengths: Counter[ExperienceLogId] = Counter()
+        self.waiting: Counter[ExperienceLogId] = Counter()  # the number of pending transitions in each log
+        self._offsets: dict[ExperienceLogId, dict[int, int]] = {}
         self._on_used = on_used
 
-    def add(self, log: LogId, length: int, steps: Iterable[tuple[int, EncodedTransition]]) -> None:
+    def add(self, log: ExperienceLogId, length: int, steps: Iterable[tuple[int, EncodedTransition]]) -> None:
         """Queues ``steps`` for learning, and records that the experience ``log`` has been read up to ``length``.
 
         ``steps`` are (slot, transition) pairs. A slot is the index of an environment, or of one agent in one.
@@ -68,7 +68,7 @@ class PendingSteps:
                 self._on_used((log, slot), [step])
         self.lengths[log] = length
 
-    def first_pending(self, log: LogId, slot: int = ALL_SLOTS) -> int:
+    def first_pending(self, log: ExperienceLogId, slot: int = ALL_SLOTS) -> int:
         """Returns the position in ``log`` before which all transitions of the environment ``slot`` are consumed."""
         positions = self._offsets.get(log, {})
         return max(positions.get(ALL_SLOTS, 0), positions.get(slot, 0))
@@ -90,14 +90,14 @@ class PendingSteps:
             self.consume(stream, steps[-1].position + 1)
         self._offsets = dict(self.positions())
 
-    def consume_log(self, log: LogId, length: int) -> None:
+    def consume_log(self, log: ExperienceLogId, length: int) -> None:
         """Records that the experience ``log`` has ``length`` transitions, and marks all of them as consumed."""
         for stream in [stream for stream in self.streams if stream[0] == log]:
             self.consume(stream, length)
         self.lengths[log] = length
         self._offsets[log] = {ALL_SLOTS: length}
 
-    def load_offsets(self, positions: Positions, own: LogId) -> None:
+    def load_offsets(self, positions: Positions, own: ExperienceLogId) -> None:
         """Loads the consumer offsets of another model, which say how far it has consumed each experience log.
 
         ``own`` is the experience log that this process writes. That log's offsets never move back.

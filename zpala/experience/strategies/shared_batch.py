@@ -18,9 +18,9 @@ from collections.abc import Callable
 
 from zpala.experience.progress import ProgressCounters
 from zpala.experience.strategies.pending_steps import Batch, EncodedTransition, Stream
-from zpala.experience.strategies.sharing import RoundAction, SharingStrategy
-from zpala.experience.strategies.strategy import RoundSettings
-from zpala.gossip.messages import LogId, RoundStatus
+from zpala.experience.strategies.sharing import RoundDecision, SharingStrategy
+from zpala.experience.strategies.strategy import BatchingSettings
+from zpala.gossip.messages import BatchRoundStatus, ExperienceLogId
 
 # The limit on policy lag: with peers, no node learns from a transition whose action was chosen more than this many
 # rounds ago. If a fragment spans W rounds, the limit is W - 1 rounds higher.
@@ -39,7 +39,12 @@ class SharedBatch(SharingStrategy):
     NAME = "a shared batch"
 
     def __init__(
-        self, settings: RoundSettings, log: LogId, slots: int, progress: ProgressCounters, clock: Callable[[], float]
+        self,
+        settings: BatchingSettings,
+        log: ExperienceLogId,
+        slots: int,
+        progress: ProgressCounters,
+        clock: Callable[[], float],
     ) -> None:
         self.age_max = 0  # the largest policy lag of a usable transition, in env_steps that the model has learned from
         self.too_old = 0  # the number of this node's transitions that were dropped as stale
@@ -62,7 +67,7 @@ class SharedBatch(SharingStrategy):
 
     # ---- closing a round -------------------------------------------------------------------------
 
-    def decide(self) -> RoundAction:
+    def decide(self) -> RoundDecision:
         is_full = self.is_full
         has_peer_closed = any(peer.closed >= self._target for peer in self._peers.values())
         if self._closed < self._target and (is_full or has_peer_closed):
@@ -74,13 +79,13 @@ class SharedBatch(SharingStrategy):
             self._skipped = self._target
         return super().decide()
 
-    def _own_round(self) -> RoundStatus:
+    def _own_round(self) -> BatchRoundStatus:
         return super()._own_round()._replace(closed=self._closed, closed_at=self._closed_at)
 
     def _is_behind(self) -> bool:
         return super()._is_behind() or (self._is_overtaken and self._skipped == self._target)
 
-    def _closed_length(self, log: LogId) -> float:
+    def _closed_length(self, log: ExperienceLogId) -> float:
         if log != self.log and log not in self._peers:
             return math.inf
         writer = self._peers.get(log) or self._own_round()
@@ -101,7 +106,7 @@ class SharedBatch(SharingStrategy):
 
     # ---- policy lag ------------------------------------------------------------------------------
 
-    def _oldest_version(self, log: LogId) -> float:
+    def _oldest_version(self, log: ExperienceLogId) -> float:
         return -math.inf if log == self.log and not self._peers else self.progress.learned - self.age_max
 
     def _may_wait(self, stream: Stream) -> bool:
@@ -130,7 +135,7 @@ class SharedBatch(SharingStrategy):
 
     # ---- reusing transitions ---------------------------------------------------------------------
 
-    def first_needed(self, log: LogId, slots: int) -> int:
+    def first_needed(self, log: ExperienceLogId, slots: int) -> int:
         return super().first_needed(log, slots) - self._reused_max * slots
 
     def reused_steps(self, batch: Batch) -> Batch | None:

@@ -17,8 +17,8 @@ from collections.abc import Callable
 from zpala.experience.progress import ProgressCounters
 from zpala.experience.strategies.pending_steps import Batch, EncodedTransition, PendingSteps, Stream
 from zpala.experience.strategies.sharing import SharingStrategy
-from zpala.experience.strategies.strategy import GossipLink, RoundSettings, Sampler
-from zpala.gossip.messages import LogId
+from zpala.experience.strategies.strategy import BatchingSettings, EnvironmentStepper, GossipLink
+from zpala.gossip.messages import ExperienceLogId
 
 
 class SharedReplay(SharingStrategy):
@@ -27,7 +27,12 @@ class SharedReplay(SharingStrategy):
     NAME = "a shared replay buffer"
 
     def __init__(
-        self, settings: RoundSettings, log: LogId, slots: int, progress: ProgressCounters, clock: Callable[[], float]
+        self,
+        settings: BatchingSettings,
+        log: ExperienceLogId,
+        slots: int,
+        progress: ProgressCounters,
+        clock: Callable[[], float],
     ) -> None:
         super().__init__(settings, log, slots, progress, clock)
         self._paid_steps = 0  # the env_steps of this round whose optimiser steps have been made
@@ -50,7 +55,7 @@ class SharedReplay(SharingStrategy):
                 self._buffered.consume(stream, steps[-1].position + 1)
         super().commit(batch, link, learning_s)
 
-    def first_needed(self, log: LogId, slots: int) -> int:
+    def first_needed(self, log: ExperienceLogId, slots: int) -> int:
         return self._buffered.first_pending(log) if self.settings.keeps_skipped else super().first_needed(log, slots)
 
     def take_skipped(self) -> Batch:
@@ -75,7 +80,7 @@ class SharedReplay(SharingStrategy):
     def _owes_learning(self) -> bool:
         return self._paid_steps < self.needed
 
-    def _learn_meanwhile(self, sampler: Sampler, spare_s: float) -> float:
+    def _learn_meanwhile(self, sampler: EnvironmentStepper, spare_s: float) -> float:
         """Makes an optimiser step if one is due, and more for up to ``spare_s`` seconds while all environments step.
 
         It returns the seconds that the caller may still wait for the environments.

@@ -15,10 +15,10 @@ from enum import Enum, auto
 
 from zpala.experience.progress import ProgressCounters
 from zpala.experience.strategies.pending_steps import Batch, Stream
-from zpala.experience.strategies.strategy import TURN_S, GossipLink, RoundSettings, Sampler, Strategy
+from zpala.experience.strategies.strategy import TURN_S, BatchingSettings, EnvironmentStepper, GossipLink, Strategy
 from zpala.gossip.events import ClusterView
 from zpala.gossip.experience_replication import DIGEST_INTERVAL_S
-from zpala.gossip.messages import LogId, RoundStatus
+from zpala.gossip.messages import BatchRoundStatus, ExperienceLogId
 
 # Backpressure: the environments pause when this many rounds of transitions wait for any model to learn from them. A
 # node whose model is this many rounds behind a neighbour's loads that neighbour's state.
@@ -29,7 +29,7 @@ JUDGED_ROUNDS = 5  # the number of rounds that are measured before a warning abo
 _log = logging.getLogger(__name__)
 
 
-class RoundAction(Enum):
+class RoundDecision(Enum):
     """What a node does next with its model: wait, learn from the next batch, or load a neighbour's state."""
 
     WAIT = auto()
@@ -46,13 +46,18 @@ class SharingStrategy(Strategy):
     SHARES_STEPS = True
 
     def __init__(
-        self, settings: RoundSettings, log: LogId, slots: int, progress: ProgressCounters, clock: Callable[[], float]
+        self,
+        settings: BatchingSettings,
+        log: ExperienceLogId,
+        slots: int,
+        progress: ProgressCounters,
+        clock: Callable[[], float],
     ) -> None:
         super().__init__(settings, log, slots, progress)
         self._clock = clock
         self._view = ClusterView()
-        self._peers: dict[LogId, RoundStatus] = {}  # the live nodes, by the logs that they write
-        self._announced = RoundStatus()
+        self._peers: dict[ExperienceLogId, BatchRoundStatus] = {}  # the live nodes, by the logs that they write
+        self._announced = BatchRoundStatus()
         self._announced_length = 0
         self._offer_at = -math.inf  # the deadline for announcing the newest transitions
         self._copy_at = -math.inf  # the earliest time of the next request for a peer's state
@@ -74,29 +79,29 @@ class SharingStrategy(Strategy):
     # ---- for the training loop -------------------------------------------------------------------
 
     def join(self, link: GossipLink) -> None:
-        link.offer(RoundStatus(self.log.number))
+        link.offer(BatchRoundStatus(self.log.number))
         link.catch_up()
 
     def begin_round(self, link: GossipLink) -> float:
         return 1.0  # Every node makes the same update as a single machine would.
 
-    def advance(self, sampler: Sampler, link: GossipLink) -> bool:
+    def advance(self, sampler: EnvironmentStepper, link: GossipLink) -> bool:
         self.set_view(link.view)  # Peers may have come or gone during the last update.
         decision = self.decide()
-        if decision is RoundAction.UPDATE and not self._owes_learning():
+        if decision is RoundDecision.UPDATE and not self._owes_learning():
             self.poll(link)  # The peers may wait for this node to close the round.
             link.keep_state()
             return True
         if may_step := self.may_step():
             sampler.start_steps()
         wait_s = TURN_S if may_step else 0.0
-        if not self.follows and decision is not RoundAction.COPY:
+        if not self.follows and decision is not RoundDecision.COPY:
             wait_s = self._learn_meanwhile(sampler, wait_s)
         sampler.finish_steps(wait_s)
         self.poll(link)
-        if decision is RoundAction.COPY:
+        if decision is RoundDecision.COPY:
             self._ask_for_state(link)
-        is_idle = not may_step and decision is not RoundAction.UPDATE
+        is_idle = not may_step and decision is not RoundDecision.UPDATE
         link.listen(DIGEST_INTERVAL_S if is_idle else 0.0)
         self.set_view(link.view)
         return False
@@ -163,7 +168,7 @@ class SharingStrategy(Strategy):
             "node.num_envs sets a node's own number of environments)"
         )
 
-    def first_needed(self, log: LogId, slots: int) -> int:
+    def first_needed(self, log: ExperienceLogId, slots: int) -> int:
         return self.steps.first_pending(log)
 
     @property
@@ -177,10 +182,10 @@ class SharingStrategy(Strategy):
         """Stores the gossip protocol's newest status of the peers, and adapts the batching to their environments."""
         if view is not self._view:
             self._view = view
-            self._peers = {LogId(rank, peer.log): peer for rank, peer in view.rounds}
+            self._peers = {ExperienceLogId(rank, peer.log): peer for rank, peer in view.rounds}
             self._resize()
 
-    def decide(self) -> RoundAction:
+    def decide(self) -> RoundDecision:
         """Decides whether to learn from the next batch now, to load a neighbour's training state, or to wait."""
         now = self._clock()
         is_full = self.is_full
@@ -191,14 +196,14 @@ class SharingStrategy(Strategy):
         is_behind = self._is_behind()
         if not is_behind and (self.follows or not is_full):
             self._patient_until = math.inf
-            return RoundAction.WAIT
+            return RoundDecision.WAIT
         self._patient_until = min(self._patient_until, now + self.settings.wait_s)
         if is_full and now >= self._patient_until:
             self.follows = False
-            return RoundAction.UPDATE
+            return RoundDecision.UPDATE
         if is_behind:
-            return RoundAction.COPY
-        return RoundAction.WAIT if self._expects_steps() else RoundAction.UPDATE
+            return RoundDecision.COPY
+        return RoundDecision.WAIT if self._expects_steps() else RoundDecision.UPDATE
 
     def may_step(self) -> bool:
         """Returns whether the environments may make another step.
@@ -222,7 +227,7 @@ class SharingStrategy(Strategy):
         allowance = self.size * self._slots / (2 * self.run_slots())
         return not (self._view.live or self._view.joining) or length - self._length_before_window < allowance
 
-    def take_announcement(self, is_overdue: bool = False) -> RoundStatus | None:
+    def take_announcement(self, is_overdue: bool = False) -> BatchRoundStatus | None:
         """Returns this node's progress towards the next batch if the peers should get it now, and otherwise None.
 
         A returned status counts as sent. A changed status is always due. New transitions are announced together: one of
@@ -301,8 +306,8 @@ class SharingStrategy(Strategy):
     def _resize(self) -> None:
         """Adapts the batch's size or sequence lengths to the number of environments and agents on the live nodes."""
 
-    def _own_round(self) -> RoundStatus:
-        return RoundStatus(self.log.number, self._slots, self.progress.learned, self.size)
+    def _own_round(self) -> BatchRoundStatus:
+        return BatchRoundStatus(self.log.number, self._slots, self.progress.learned, self.size)
 
     def _is_behind(self) -> bool:
         return self.lead >= BACKLOG_ROUNDS * self.size or (self._is_overtaken and self.follows)
@@ -315,6 +320,6 @@ class SharingStrategy(Strategy):
         """Returns whether ``_learn_meanwhile`` must make further optimiser steps before the next update."""
         return False
 
-    def _learn_meanwhile(self, sampler: Sampler, spare_s: float) -> float:
+    def _learn_meanwhile(self, sampler: EnvironmentStepper, spare_s: float) -> float:
         """Lets the algorithm learn for up to ``spare_s`` seconds while the environments step; returns the time left."""
         return spare_s

@@ -29,7 +29,7 @@ from typing import Any, ClassVar, Protocol
 from zpala.experience.progress import ProgressCounters
 from zpala.experience.strategies.pending_steps import Batch, ConsumerOffsets, EncodedTransition, PendingSteps, Stream
 from zpala.gossip.events import ApplyAveragingDelta, ClusterView
-from zpala.gossip.messages import STEPS_MAX, LogId, RoundStatus
+from zpala.gossip.messages import STEPS_MAX, BatchRoundStatus, ExperienceLogId
 
 # A segment has at most this many transitions. That is several times the usual horizon of GAE, 1 / (1 - gamma lambda) =
 # 17.
@@ -39,7 +39,7 @@ TURN_S = 0.1  # ``advance`` waits at most this long, so that the node can serve 
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RoundSettings:
+class BatchingSettings:
     """The settings for the size and timing of a strategy's rounds. A round collects the batch for one update."""
 
     num_steps: int  # the rows of a batch
@@ -51,7 +51,7 @@ class RoundSettings:
     wait_s: float  # the timeout for a peer's transitions or state
 
 
-class Sampler(Protocol):
+class EnvironmentStepper(Protocol):
     """The interface through which a strategy steps the node's environments, and learns while they step."""
 
     def start_steps(self) -> None:
@@ -87,7 +87,7 @@ class GossipLink(Protocol):
         It waits at most ``wait_s`` seconds for a gossip event.
         """
 
-    def offer(self, own_round: RoundStatus) -> None:
+    def offer(self, own_round: BatchRoundStatus) -> None:
         """Announces to the peers this node's logged transitions and its progress towards the next update."""
 
     def catch_up(self) -> None:
@@ -113,7 +113,9 @@ class Strategy(ABC):
     NAME: ClassVar[str]
     SHARES_STEPS: ClassVar[bool] = False
 
-    def __init__(self, settings: RoundSettings, log: LogId, slots: int, progress: ProgressCounters) -> None:
+    def __init__(
+        self, settings: BatchingSettings, log: ExperienceLogId, slots: int, progress: ProgressCounters
+    ) -> None:
         self.settings = settings
         self.log = log
         self.progress = progress
@@ -135,7 +137,7 @@ class Strategy(ABC):
         """Begins to collect the next update's batch, and returns the factor on that update's learning rate."""
 
     @abstractmethod
-    def advance(self, sampler: Sampler, link: GossipLink) -> bool:
+    def advance(self, sampler: EnvironmentStepper, link: GossipLink) -> bool:
         """Returns True if ``batch()`` is ready for an update. Otherwise it collects briefly, and returns False."""
 
     def stepped(self, link: GossipLink) -> None:  # noqa: B027 - optional
@@ -197,14 +199,14 @@ class Strategy(ABC):
 
     # ---- steps and batches -----------------------------------------------------------------------
 
-    def first_needed(self, log: LogId, slots: int) -> int:
+    def first_needed(self, log: ExperienceLogId, slots: int) -> int:
         """Returns the position of the first transition that ``add`` needs from another process's experience ``log``.
 
         ``slots`` is the number of that process's environments times the number of agents in each.
         """
         return STEPS_MAX
 
-    def add(self, log: LogId, length: int, steps: Iterable[tuple[int, EncodedTransition]] = ()) -> None:
+    def add(self, log: ExperienceLogId, length: int, steps: Iterable[tuple[int, EncodedTransition]] = ()) -> None:
         """Queues ``steps`` for learning, and records that the experience ``log`` has been read up to ``length``.
 
         ``steps`` are (slot, transition) pairs. A slot is the index of an environment, or of one agent in one.
@@ -312,7 +314,7 @@ class Strategy(ABC):
         _, slot = stream
         return slot not in self._resting
 
-    def _closed_length(self, log: LogId) -> float:
+    def _closed_length(self, log: ExperienceLogId) -> float:
         """Returns the next batch's cut-off in the experience ``log``. Transitions before it are taken first."""
         return math.inf
 

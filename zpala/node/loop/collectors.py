@@ -17,12 +17,12 @@ import torch
 from torch import Tensor
 
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import ActorGroup, Pool
+from zpala.environments.stepping.pool import ActorGroup, EnvironmentPool
 from zpala.experience.log import ExperienceLog
 from zpala.experience.strategies.pending_steps import Batch
 from zpala.experience.strategies.strategy import GossipLink
 from zpala.experience.transition_records import STAMP
-from zpala.node.loop.episode_order import EpisodeOrder
+from zpala.node.loop.episode_order import EpisodeReorderBuffer
 from zpala.node.loop.updates import Updater
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.off_policy import OffPolicy
@@ -37,7 +37,7 @@ FAST_STEP_S = 0.01  # Lock step is noticeably faster for environments whose step
 class Collector(Protocol):
     """Fills rollouts with the steps of an environment pool, and reports their episodes."""
 
-    def attach(self, pool: Pool) -> Tensor:
+    def attach(self, pool: EnvironmentPool) -> Tensor:
         """Collects from the started environment ``pool`` from now on, and returns its first observations."""
 
     def collect(self, link: GossipLink, meanwhile: Callable[[], None]) -> tuple[Rollout, Batch | int]:
@@ -63,7 +63,7 @@ def new_rollout(algorithm: Algorithm, spec: EnvironmentSpec, rows: int, slots: i
 class _Stepping:
     """The collectors' base class. A *cell* of a rollout is one step (row) of one slot (an environment or agent)."""
 
-    pool: Pool
+    pool: EnvironmentPool
 
     def __init__(self, updates: Updater, log: ExperienceLog, rows: int, slots: int) -> None:
         self.algorithm = updates.algorithm
@@ -73,10 +73,10 @@ class _Stepping:
         self.progress = log.strategy.progress
         self.buffer = new_rollout(self.algorithm, log.format.spec, rows, slots)  # The pool writes into it.
         environments = slots // log.format.spec.agents
-        self.order = EpisodeOrder(environments)
+        self.order = EpisodeReorderBuffer(environments)
         self._stamps = np.zeros((rows, environments, len(STAMP)), np.int64)
 
-    def attach(self, pool: Pool) -> Tensor:
+    def attach(self, pool: EnvironmentPool) -> Tensor:
         self.pool = pool
         buffer = self.buffer
         pool.write_into(buffer.row(buffer.num_steps - 1, 0, buffer.num_envs))
@@ -201,7 +201,7 @@ class AsyncCollector(_Stepping):
         self.rollout = new_rollout(self.algorithm, log.format.spec, log.strategy.settings.num_steps, slots)
         self._learned_steps = 0
 
-    def attach(self, pool: Pool) -> Tensor:
+    def attach(self, pool: EnvironmentPool) -> Tensor:
         self.algorithm.executor.acting_batches_vary = len(pool.groups) > 1
         return super().attach(pool)
 
@@ -313,7 +313,7 @@ class HybridCollector:
         self._strategy = log.strategy
         self._current: LockStepCollector | AsyncCollector = LockStepCollector(*self._arguments)
 
-    def attach(self, pool: Pool) -> Tensor:
+    def attach(self, pool: EnvironmentPool) -> Tensor:
         return self._current.attach(pool)
 
     def collect(self, link: GossipLink, meanwhile: Callable[[], None]) -> tuple[Rollout, Batch | int]:

@@ -18,7 +18,7 @@ from zpala.environments.stepping.episodes import Episode
 HELD_MAX = 100
 
 
-class EpisodeOrder:
+class EpisodeReorderBuffer:
     """Holds back a finished episode until all episodes that began no later have ended."""
 
     def __init__(self, num_envs: int) -> None:

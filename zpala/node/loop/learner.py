@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from zpala.gossip.messages import EndReason
 from zpala.node.loop.collectors import Collector
-from zpala.node.loop.peer_link import PeerLink
+from zpala.node.loop.peer_link import NodeGossipLink
 from zpala.node.loop.updates import Updater
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.waiting import reminders
@@ -27,7 +27,9 @@ class Learner:
     ``report_work`` is called after every update, and several times a second during a long rollout or update.
     """
 
-    def __init__(self, link: PeerLink, collector: Collector, updates: Updater, report_work: Callable[[], None]) -> None:
+    def __init__(
+        self, link: NodeGossipLink, collector: Collector, updates: Updater, report_work: Callable[[], None]
+    ) -> None:
         self._link = link
         self._collector = collector
         self._updates = updates

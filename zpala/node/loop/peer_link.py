@@ -11,7 +11,7 @@ from zpala.node.loop.updates import Updater
 from zpala.system.waiting import waiting_for
 
 
-class PeerLink:
+class NodeGossipLink:
     """Implements ``GossipLink``, through which an experience-sharing strategy reaches the peers.
 
     It forwards calls to ``connection``, and adds this node's training progress to them.

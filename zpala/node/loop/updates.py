@@ -14,7 +14,7 @@ from safetensors.numpy import save_file
 
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.node.reporting.metrics import MetricsAggregator
-from zpala.node.reporting.outliers import OutlierDetector
+from zpala.node.reporting.outliers import RewardLossOutlierCheck
 from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.learning.off_policy import OffPolicy
@@ -30,7 +30,7 @@ class Updater:
         self.report = report
         self._progress = report.progress
         self._faults = faults
-        self._outliers = OutlierDetector(clips_rewards=algorithm.settings.clip_rewards)
+        self._outliers = RewardLossOutlierCheck(clips_rewards=algorithm.settings.clip_rewards)
         self._began_at = math.inf  # the beginning of the update that is under way
         self._lr_factor = 1.0
 

@@ -15,7 +15,7 @@ from zpala.errors import ExitCode
 from zpala.gossip.events import ClusterView
 from zpala.gossip.hosts import HostList, labels_of
 from zpala.gossip.messages import FINISH_REASONS, EndReason
-from zpala.runs.log_file import FORMATTER, LogFile
+from zpala.runs.log_file import FORMATTER, LogFileHandler
 from zpala.runs.metrics_log import Row, describe_training_return, format_line
 from zpala.system.logging_setup import set_handlers
 from zpala.system.stdio import print_error, print_result
@@ -35,7 +35,7 @@ class Console:
         self._followed = followed
         self._stderr = _StderrHandler()
         self._stderr.setFormatter(FORMATTER if followed else _SHORT_FORMATTER)
-        self._file: LogFile | None = None
+        self._file: LogFileHandler | None = None
         self._last_printed = ""  # the last progress line, without its speed
 
     def __enter__(self) -> Console:
@@ -51,10 +51,10 @@ class Console:
     def log_to(self, path: Path) -> None:
         """Writes log lines to ``path`` from now on. A full disk doesn't end the run."""
         if self._followed:
-            self._file = LogFile(path, fallback=self._stderr)
+            self._file = LogFileHandler(path, fallback=self._stderr)
             set_handlers(self._file)
         else:
-            self._file = LogFile(path)
+            self._file = LogFileHandler(path)
             set_handlers(self._file, self._stderr)
 
     def row(self, row: Row) -> None:

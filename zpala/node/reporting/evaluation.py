@@ -36,7 +36,7 @@ from zpala.errors import RunDirectoryError
 from zpala.node.reporting.evaluation_history import EvaluationHistory
 from zpala.node.reporting.metrics import Row
 from zpala.results.comparison import Comparison
-from zpala.results.evaluate import CONTROLLER, Evaluation, PlayedEpisodes, Players, PlayOptions, evaluate_runs
+from zpala.results.evaluate import CONTROLLER, Evaluation, EvaluationOptions, PlayedEpisodes, Players, evaluate_runs
 from zpala.runs.checkpoints import (
     EVALUATION,
     CheckpointContent,
@@ -400,7 +400,7 @@ class Evaluator:
 
     def _run_process(self, path: Path, players: Players) -> Evaluation:
         """Evaluates the checkpoint ``path`` in a child process, or raises RuntimeError."""
-        options = PlayOptions(self._run.eval_episodes, seed=SEED, instances=self._instances, has_worked=True)
+        options = EvaluationOptions(self._run.eval_episodes, seed=SEED, instances=self._instances, has_worked=True)
         if players == "all":  # A second episode shows whether the environment is deterministic.
             options = replace(options, episodes=max(2, options.episodes), seed=VERDICT_SEED)
         self._progress = (0, 0)
@@ -448,7 +448,7 @@ class Evaluator:
 
 
 def _play(
-    node: Connection, path: Path, players: Players, options: PlayOptions, overrides: Mapping[str, object]
+    node: Connection, path: Path, players: Players, options: EvaluationOptions, overrides: Mapping[str, object]
 ) -> None:
     """Runs in the child process: evaluates the checkpoint ``path``, and sends progress and result to ``node``."""
     sent_at = -math.inf

@@ -164,7 +164,8 @@ class MetricsAggregator:
             self.forget_episodes()
 
     def episodes(self, ended: Iterable[Episode], in_order: Iterable[Episode]) -> None:
-        """Records the episodes that have just ``ended``, and those that ``EpisodeOrder`` has released ``in_order``.
+        """Records the episodes that have just ``ended``, and those that ``EpisodeReorderBuffer`` has released
+        ``in_order``.
 
         The ``ended`` episodes feed this node's metrics. Those ``in_order`` are sorted by start time, and feed the
         callbacks and the check whether the run has reached its target, such as a target return.

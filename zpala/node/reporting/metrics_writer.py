@@ -7,9 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from zpala.averaging.connection import GossipConnection
-from zpala.environments.stepping.pool import Pool
+from zpala.environments.stepping.pool import EnvironmentPool
 from zpala.experience.log import ExperienceLog
-from zpala.node.callbacks import Callbacks
+from zpala.node.callbacks import CallbackRunner
 from zpala.node.reporting.console import Console
 from zpala.node.reporting.episode_length_check import EpisodeLengthCheck
 from zpala.node.reporting.evaluation import Evaluator
@@ -27,10 +27,10 @@ class MetricsWriter:
     report: MetricsAggregator
     connection: GossipConnection
     log: ExperienceLog
-    pool: Callable[[], Pool]
+    pool: Callable[[], EnvironmentPool]
     episode_length_check: EpisodeLengthCheck
     evaluations: Evaluator
-    callbacks: Callbacks
+    callbacks: CallbackRunner
     metrics: MetricsLog
     console: Console
     _trained_until: float = 0.0

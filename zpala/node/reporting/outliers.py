@@ -44,7 +44,7 @@ class _Sizes:
                 self.usual = float(np.quantile(self._first, USUAL_SHARE, method="lower"))
 
 
-class OutlierDetector:
+class RewardLossOutlierCheck:
     """Warns once of an extreme reward, unless the algorithm ``clips_rewards``, and once of an exploding loss."""
 
     def __init__(self, *, clips_rewards: bool) -> None:

@@ -23,7 +23,7 @@ from zpala.experience.files import (
     CHUNK_BYTES,
     LogFileChunk,
     LogFileHeader,
-    LogWriter,
+    LogFileWriter,
     SpaceLayout,
     fields_of,
     read_file,
@@ -34,10 +34,10 @@ from zpala.experience.progress import ProgressCounters
 from zpala.experience.replay import LogReplayBuffer
 from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.sharing import SharingStrategy
-from zpala.experience.strategies.strategy import RoundSettings, Strategy
+from zpala.experience.strategies.strategy import BatchingSettings, Strategy
 from zpala.experience.transition_records import IMPORTED, VERSION, StepFormat, Steps
 from zpala.gossip.events import TransitionChunk
-from zpala.gossip.messages import LogId
+from zpala.gossip.messages import ExperienceLogId
 from zpala.gossip.transition_store import INDEX_BYTES, TransitionStore
 from zpala.node.loop.node_count_scaling import NodeCountScaling
 from zpala.node.setup.sharing_strategy import choose_strategy, why_no_log, why_no_log_replay
@@ -59,8 +59,8 @@ SLOTS_PER_NODE = 64  # To size the store, each node is assumed to have this many
 _log = logging.getLogger(__name__)
 
 
-def new_log_id(rank: int) -> LogId:
-    return LogId(rank, time.time_ns())
+def new_log_id(rank: int) -> ExperienceLogId:
+    return ExperienceLogId(rank, time.time_ns())
 
 
 def log_replay_bytes(spec: EnvironmentSpec, capacity: int) -> int:
@@ -104,7 +104,7 @@ def open_log(
     writer = None
     held_steps = 0
     if node is not None and not why_no_log(config, spec, algorithm):
-        writer = LogWriter(
+        writer = LogFileWriter(
             node, LogFileHeader(log=log, task=task, fields=fields_of(step_format.dtype), units=units), disk_bytes
         )
         held_steps = disk_bytes // step_bytes
@@ -117,7 +117,7 @@ def open_log(
     held_steps = max(held_steps, HELD_ROUNDS * round_steps)
     # Which transitions PPO reuses must not depend on how many nodes this node knew at its start.
     usable_steps = held_steps if isinstance(algorithm, OffPolicy) else max(held_steps, AUTO_BYTES // step_bytes)
-    round_settings = RoundSettings(
+    round_settings = BatchingSettings(
         num_steps=config.algorithm.num_steps,
         slots=run_slots,
         shortest=shortest,
@@ -140,8 +140,8 @@ def _build_strategy(
     config: Config,
     spec: EnvironmentSpec,
     algorithm: Algorithm,
-    round_settings: RoundSettings,
-    log: LogId,
+    round_settings: BatchingSettings,
+    log: ExperienceLogId,
     slots: int,
     hosts: int,
 ) -> Strategy:
@@ -178,7 +178,7 @@ def read_earlier_runs(config: Config, environment: StorageFormat, task: str) -> 
         check_run_format(run)
     parts = read_runs(
         config.run.steps_from,
-        LogFileHeader(log=LogId(0, 0), task=task, fields=[], units=units_of(environment)),
+        LogFileHeader(log=ExperienceLogId(0, 0), task=task, fields=[], units=units_of(environment)),
         StepFormat(environment.spec, {}),
         has_wrappers=bool(config.environment.wrappers),
         insists=getattr(config.algorithm, "keep_replay", None) is True,
@@ -225,8 +225,8 @@ def read_earlier_steps(log: ExperienceLog, config: Config, node: Path, task: str
     if log.writer is None or log.store is None:
         return
     places: list[tuple[int, int, LogFileChunk]] = []  # the version, number of steps and location of each chunk
-    versions: dict[LogId, int] = {}
-    lengths: Counter[LogId] = Counter()
+    versions: dict[ExperienceLogId, int] = {}
+    lengths: Counter[ExperienceLogId] = Counter()
     left_out: Counter[str] = Counter()
     for part in read_files(node.parent.iterdir() if log.strategy.SHARES_STEPS else [node], CHUNK_BYTES):
         log_id, first, data = part.chunk

@@ -19,7 +19,7 @@ from zpala.environments.registry import resolve
 from zpala.environments.stepping.preflight import WORKER_BYTES, PreflightResult
 from zpala.errors import ConfigError, Error
 from zpala.gossip.hosts import HostList
-from zpala.node.callbacks import Callbacks
+from zpala.node.callbacks import CallbackRunner
 from zpala.node.loop.node_count_scaling import own_environments
 from zpala.node.reporting.liveness_probe import LivenessProbe
 from zpala.node.setup.build import NODE_BYTES, check_memory, create_algorithm, describe_controller
@@ -114,7 +114,7 @@ class NodeSetup:
         check_memory(self.config, self.spec, nodes_here, available)
         self.threads = self._choose_threads(cores)
         prepare_process(self.threads, deterministic=config.run.deterministic)
-        self.callbacks = Callbacks(config.run.callbacks)
+        self.callbacks = CallbackRunner(config.run.callbacks)
         self.algorithm = create_algorithm(self.config, self.spec, self.claim.rank, self.device, self.interrupted)
 
         # Find the run, and the checkpoint or the weights that the node starts from.

@@ -34,8 +34,8 @@ from zpala.runs.code_trust import settings_for_resuming
 from zpala.runs.directory import (
     RUNS,
     UNFETCHED,
-    Launcher,
     LaunchInfo,
+    LaunchMethod,
     ResumeMode,
     check_run_format,
     directory_name,
@@ -71,11 +71,11 @@ class Invocation:
     @property
     def is_remote(self) -> bool:
         """Whether the command starts nodes on other machines, over ssh or through Slurm."""
-        return self.facts.launcher in (Launcher.SSH, Launcher.SLURM)
+        return self.facts.launcher in (LaunchMethod.SSH, LaunchMethod.SLURM)
 
     @property
     def is_on_slurm(self) -> bool:
-        return self.facts.launcher is Launcher.SLURM
+        return self.facts.launcher is LaunchMethod.SLURM
 
     @property
     def origin(self) -> str:
@@ -121,7 +121,7 @@ def choose_run(command: Invocation, resume: ResumeMode) -> Path:
     if resume is ResumeMode.UNFINISHED and (unfinished := _unfinished_run(command, runs)):
         return unfinished
     for run in runs if command.is_on_slurm else ():  # An interrupted submission may have left held jobs.
-        if read_facts(run).launcher is Launcher.SLURM and not (run / "manifests").exists() and not is_locked(run):
+        if read_facts(run).launcher is LaunchMethod.SLURM and not (run / "manifests").exists() and not is_locked(run):
             return run
     return _new_run(command, stem, runs)
 
@@ -154,7 +154,7 @@ def resumed_launch(argument: Path | None, overrides: Mapping[str, object], *, tr
             f"repeat the run's first command with --init-from {shlex.quote(str(run))} --set run.init_state=true."
         )
     facts = read_facts(run)
-    if facts.launcher is Launcher.MANUAL:
+    if facts.launcher is LaunchMethod.MANUAL:
         _, hosts = read_hosts(run / "hosts.txt")
         raise ConfigError(
             f"{run}: zpala launch did not start this run. Repeat the command zpala node of {hosts[0].name}."

@@ -20,7 +20,7 @@ from zpala.rl.spec import EnvironmentSpec
 LOGGED_OBSERVATION_BYTES = 16_000
 
 
-class StrategyChoice(NamedTuple):
+class SharingStrategyChoice(NamedTuple):
     """The chosen experience-sharing strategy (own rollouts, shared batch or shared replay), and the reason for it.
 
     ``is_fallback`` means that the settings ask for sharing transitions, but the algorithm or the batch size prevents
@@ -32,31 +32,31 @@ class StrategyChoice(NamedTuple):
     is_fallback: bool = False
 
 
-def choose_strategy(config: Config, spec: EnvironmentSpec, algorithm: Algorithm) -> StrategyChoice:
+def choose_strategy(config: Config, spec: EnvironmentSpec, algorithm: Algorithm) -> SharingStrategyChoice:
     """Chooses whether and how the nodes share their transitions.
 
     All nodes choose the same strategy if ``config`` has the whole run's ``num_envs``.
     """
     name = config.algorithm.label
     if algorithm.shortest_rollout() is None:
-        return StrategyChoice(OwnRollouts, f"{name} learns only from the steps of its current model")
+        return SharingStrategyChoice(OwnRollouts, f"{name} learns only from the steps of its current model")
     if not getattr(config.algorithm, "share_steps", True):
-        return StrategyChoice(OwnRollouts, "algorithm.share_steps is false")
+        return SharingStrategyChoice(OwnRollouts, "algorithm.share_steps is false")
     if not config.gossip.enabled:
-        return StrategyChoice(OwnRollouts, "gossip.enabled is false")
+        return SharingStrategyChoice(OwnRollouts, "gossip.enabled is false")
     if config.run.deterministic:
-        return StrategyChoice(OwnRollouts, "run.deterministic is true")
+        return SharingStrategyChoice(OwnRollouts, "run.deterministic is true")
     if not algorithm.CAPABILITIES.uneven_steps:
         advice = "If these keep all data about a step in rollout.extra, declare uneven_steps=True in its CAPABILITIES"
-        return StrategyChoice(OwnRollouts, f"{name} has its own act or begin. {advice}", is_fallback=True)
+        return SharingStrategyChoice(OwnRollouts, f"{name} has its own act or begin. {advice}", is_fallback=True)
     batch = config.algorithm.num_steps * spec.num_slots(config.environment.num_envs)
     batch_mb = batch * StepFormat(spec, algorithm.per_step()).dtype.itemsize / 1e6
     if batch_mb > config.gossip.max_batch_mb:
         reason = f"a batch has {batch_mb:.3g} MB. To exchange it, increase gossip.max_batch_mb"
-        return StrategyChoice(OwnRollouts, reason, is_fallback=True)
+        return SharingStrategyChoice(OwnRollouts, reason, is_fallback=True)
     if isinstance(algorithm, OffPolicy):
-        return StrategyChoice(SharedReplay, f"{name} can learn from any step, whichever node has made it")
-    return StrategyChoice(SharedBatch, f"{name} can take the {batch:,} env_steps of an update from any nodes")
+        return SharingStrategyChoice(SharedReplay, f"{name} can learn from any step, whichever node has made it")
+    return SharingStrategyChoice(SharedBatch, f"{name} can take the {batch:,} env_steps of an update from any nodes")
 
 
 def steps_unevenly(config: Config) -> bool:

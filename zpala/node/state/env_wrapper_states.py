@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from zpala.environments.stepping.pool import Pool
+from zpala.environments.stepping.pool import EnvironmentPool
 from zpala.environments.wrapping.wrapper_state import WrapperState, decoded
 
 WRAPPERS = "wrappers"  # the name of the entry in the training state
@@ -20,7 +20,7 @@ WRAPPERS = "wrappers"  # the name of the entry in the training state
 _ATTRIBUTE = ".return_rms"
 
 
-class EnvironmentStates:
+class EnvWrapperStates:
     """Saves and loads the state of the environments' wrappers, such as the statistics of ``NormalizeReward``.
 
     A loaded state is buffered until ``pool`` starts. Afterwards, a peer's state is applied only while ``is_new``
@@ -28,7 +28,7 @@ class EnvironmentStates:
     """
 
     def __init__(self, *, is_new: bool) -> None:
-        self.pool: Pool | None = None
+        self.pool: EnvironmentPool | None = None
         self.is_new = is_new
         self._loaded: Sequence[WrapperState] = ()
 

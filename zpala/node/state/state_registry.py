@@ -20,9 +20,9 @@ from zpala.experience.strategies.strategy import Strategy
 from zpala.gossip.events import RunStepCounts
 from zpala.gossip.messages import STEPS_MAX, EnvArgsUpdate
 from zpala.gossip.protocol_arguments import PriorTraining
-from zpala.node.callbacks import Callbacks
+from zpala.node.callbacks import CallbackRunner
 from zpala.node.reporting.metrics import MetricsAggregator
-from zpala.node.state.env_wrapper_states import WRAPPERS, EnvironmentStates
+from zpala.node.state.env_wrapper_states import WRAPPERS, EnvWrapperStates
 from zpala.node.state.training_state import LoadScope, TrainingState
 from zpala.rl.learning.algorithm import Algorithm
 
@@ -33,8 +33,8 @@ def training_state(
     algorithm: Algorithm,
     strategy: Strategy,
     report: MetricsAggregator,
-    callbacks: Callbacks,
-    simulators: EnvironmentStates,
+    callbacks: CallbackRunner,
+    simulators: EnvWrapperStates,
     run: SavedGossipState,
 ) -> TrainingState:
     state = TrainingState(algorithm)
@@ -61,7 +61,7 @@ class SavedGossipState:
 
     connection: GossipConnection
 
-    def __init__(self, progress: ProgressCounters, callbacks: Callbacks) -> None:
+    def __init__(self, progress: ProgressCounters, callbacks: CallbackRunner) -> None:
         self.history = PriorTraining()
         self._progress = progress
         self._callbacks = callbacks

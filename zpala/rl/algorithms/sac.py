@@ -96,7 +96,7 @@ class SACSettings(ReplaySettings):
     )
 
 
-class StepInputs(NamedTuple):
+class SACBatch(NamedTuple):
     """The inputs of one SAC optimiser step: a batch of transitions and action noise."""
 
     observations: Tensor
@@ -191,10 +191,10 @@ class SAC(OffPolicy):
         finite = apply_step(results, self.flat, self.optimizer, learning_rate)
         return Statistics(finite, dict(zip(self.STATISTICS, results[1:], strict=False)))
 
-    def _step_inputs(self, batch: Transitions) -> StepInputs:
+    def _step_inputs(self, batch: Transitions) -> SACBatch:
         size = len(batch.rewards)
         noise = self.policy.noise((2, size), self.batch_generator, "cpu")
-        return StepInputs(
+        return SACBatch(
             batch.observations,
             batch.actions,
             self._scaled_rewards(batch),
@@ -216,7 +216,7 @@ class SAC(OffPolicy):
         decays = 1.0 - batch.discounts.masked_fill(batch.terminated, 0.0)
         return CENTRED_REWARD * ((batch.rewards - decays * value) / spread)
 
-    def _gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
+    def _gradient(self, inputs: SACBatch, fixed: Fixed) -> Tensor:
         """Backpropagates the sum of the critic, actor and temperature losses into ``flat.gradients``.
 
         It returns that sum, the gradient's norm, and the statistics to log. ``fixed`` is unused.
@@ -236,14 +236,14 @@ class SAC(OffPolicy):
             total = total + PENALTY_WEIGHT * noise * self.policy.penalty(outputs, weights)
         return backward_and_clip(self.flat, total, self.settings.max_grad_norm, statistics)
 
-    def _critic_gradient(self, inputs: StepInputs, fixed: Fixed) -> Tensor:
+    def _critic_gradient(self, inputs: SACBatch, fixed: Fixed) -> Tensor:
         """Backpropagates only the critics' loss, for optimiser steps without a policy update. ``fixed`` is unused."""
         features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
         critic_loss, mean_q, _ = self._critic_loss(inputs, features)
         statistics = (critic_loss, mean_q)
         return backward_and_clip(self.flat, critic_loss, self.settings.max_grad_norm, statistics)
 
-    def _critic_loss(self, inputs: StepInputs, features: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    def _critic_loss(self, inputs: SACBatch, features: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Returns both critics' summed soft Bellman losses, the batch's mean Q-value, and the TD errors f32[2, B]."""
         with torch.no_grad():
             next_outputs = self.network.policies(inputs.next_observations)
@@ -261,7 +261,7 @@ class SAC(OffPolicy):
         loss = 0.5 * errors.square().mean(-1).sum()
         return loss, q_values.detach().mean(), errors.detach()
 
-    def _actor_loss(self, inputs: StepInputs, features: Tensor, outputs: Tensor) -> tuple[Tensor, Tensor]:
+    def _actor_loss(self, inputs: SACBatch, features: Tensor, outputs: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the policy's loss and entropy, given the policy's ``outputs`` for the batch's observations."""
         actions, log_probabilities = self.policy.sample_in_units(outputs, inputs.noise[0])
         q_values = self.network.critics.mlp.detached(features, actions)

@@ -81,7 +81,7 @@ class TwinMLP(nn.Module):
         return f"{'-'.join(map(str, self._sizes))}{normalisation} {self._activation}"
 
 
-class Critics(nn.Module):
+class TwinQNetworks(nn.Module):
     """Two Q-networks, each with its own MLP and its own trunk for every image.
 
     The MLP gets the vector part of the observation, the trunks' features and the action. A user's

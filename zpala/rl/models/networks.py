@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from zpala.rl.action_spaces import Box, Discrete
 from zpala.rl.models.activation_cache import ActivationCache, ImageScaling
-from zpala.rl.models.critics import Critics, TwinMLP
+from zpala.rl.models.critics import TwinMLP, TwinQNetworks
 from zpala.rl.models.distributions import Distribution, Gaussian, SquashedGaussian, distribution_for
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.lstm import LSTM
@@ -413,7 +413,9 @@ class TwinCritics(Network):
         ```
     """
 
-    def __init__(self, inputs: Preprocessor, trunk: Trunk, critics: Critics, distribution: SquashedGaussian) -> None:
+    def __init__(
+        self, inputs: Preprocessor, trunk: Trunk, critics: TwinQNetworks, distribution: SquashedGaussian
+    ) -> None:
         super().__init__(inputs, trunk)
         self.distribution = distribution
         self.policy = linear(trunk.size, distribution.outputs)
@@ -549,10 +551,10 @@ class _Builder:
             return CombinedTrunk(self._vector_size, images, self._config)
         return images[0] if images else MLP(self._vector_size, self._config)
 
-    def critics(self, action_size: int) -> Critics:
+    def critics(self, action_size: int) -> TwinQNetworks:
         trunks = [self._image_trunks() for _ in range(2)]
         features = self._vector_size + sum(trunk.size for trunk in trunks[0])
-        return Critics(trunks, TwinMLP(features + action_size, self._config))
+        return TwinQNetworks(trunks, TwinMLP(features + action_size, self._config))
 
     def _image_trunks(self) -> list[Trunk]:
         """Creates a trunk for each image, or a single trunk from the user's network."""
