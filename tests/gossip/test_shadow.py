@@ -7,18 +7,18 @@ import random
 import numpy as np
 import pytest
 
-from zpala.gossip.snapshots import BufferPool, ProjectedParameters, Vector, delta_into
+from zpala.gossip.snapshots import BufferPool, ShadowParameters, Vector, delta_into
 
 NUMEL = 16
 
 
-def make(buffers: int = 8) -> tuple[ProjectedParameters, BufferPool]:
+def make(buffers: int = 8) -> tuple[ShadowParameters, BufferPool]:
     """``buffers``: beside the one that the shadow lies in."""
     pool = BufferPool([np.zeros(NUMEL, np.float32) for _ in range(buffers + 1)])
-    return ProjectedParameters(pool), pool
+    return ShadowParameters(pool), pool
 
 
-def publish(shadow: ProjectedParameters, snapshot: Vector, version: int, applied_through: int) -> None:
+def publish(shadow: ShadowParameters, snapshot: Vector, version: int, applied_through: int) -> None:
     """Through a buffer that is free, as the one that the learner was lent."""
     pool = shadow._pool
     buffer = pool.take()
@@ -30,7 +30,7 @@ def constant(value: float) -> Vector:
     return np.full(NUMEL, value, np.float32)
 
 
-def frozen(shadow: ProjectedParameters) -> float:
+def frozen(shadow: ShadowParameters) -> float:
     pool = shadow._pool
     buffer = shadow.freeze()
     out = pool[buffer].copy()
@@ -39,7 +39,7 @@ def frozen(shadow: ProjectedParameters) -> float:
     return float(out[0])
 
 
-def queue(shadow: ProjectedParameters, pool: BufferPool, value: float) -> int:
+def queue(shadow: ShadowParameters, pool: BufferPool, value: float) -> int:
     index = pool.take()
     pool[index][:] = value
     return shadow.queue(index)

@@ -7,7 +7,7 @@ import pytest
 import xxhash
 
 from zpala.gossip.parameter_layout import ParameterLayout
-from zpala.gossip.snapshots import BufferPool, ProjectedParameters, SnapshotComparator, Vector
+from zpala.gossip.snapshots import BufferPool, ShadowParameters, SnapshotComparator, Vector
 
 ENTRIES = (("inputs.normalizer.squares", (16,), 0, 16), ("trunk.weight", (16,), 16, 16))
 
@@ -15,7 +15,7 @@ ENTRIES = (("inputs.normalizer.squares", (16,), 0, 16), ("trunk.weight", (16,), 
 def compared(mine: Vector, theirs: Vector | bytes | None, trainable_from: int) -> tuple[str | None, float, Vector]:
     """The refusal, the distance, and the delta."""
     pool = BufferPool([np.zeros(32, dtype=np.float32) for _ in range(3)])
-    shadow = ProjectedParameters(pool)
+    shadow = ShadowParameters(pool)
     published = pool.take()
     pool[published][:] = mine
     shadow.publish(published, 1, 0)

@@ -1,4 +1,5 @@
-"""A simulated learner that runs a real ``Strategy`` on a real ``TransitionStore``. It supplies ``Sampler``,
+"""A simulated learner that runs a real ``Strategy`` on a real ``TransitionStore``. It supplies
+``EnvironmentStepper``,
 ``GossipLink`` and ``LearningRateScaling``.
 
 No call can wait in virtual time. So a call that would wait returns at once, and the learner rests after a turn in which
@@ -319,7 +320,7 @@ class RoundLearner(Learner):
 
 
 class SimulatedWork:
-    """Is the ``Sampler`` of ``learner``: simulators whose steps take random times, and an algorithm that takes time."""
+    """Is the ``EnvironmentStepper`` of ``learner``. Its steps and its algorithm take random times."""
 
     def __init__(self, learner: RoundLearner) -> None:
         self.optimizer_steps = 0  # in this round

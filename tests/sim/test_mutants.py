@@ -22,7 +22,7 @@ from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.membership import Membership
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.settings import GossipSettings
-from zpala.gossip.snapshots import ProjectedParameters, Vector
+from zpala.gossip.snapshots import ShadowParameters, Vector
 from zpala.gossip.topology import Topology
 from zpala.gossip.transition_store import TransitionStore
 
@@ -56,20 +56,20 @@ def test_adding_before_the_peer_confirms(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_freezing_the_snapshot_instead_of_the_shadow(monkeypatch: pytest.MonkeyPatch) -> None:
-    publish = ProjectedParameters.publish
+    publish = ShadowParameters.publish
     last: dict[int, Vector] = {}
 
-    def remember(self: ProjectedParameters, buffer: int, version: int, applied_through: int) -> None:
+    def remember(self: ShadowParameters, buffer: int, version: int, applied_through: int) -> None:
         last[id(self)] = self._pool[buffer].copy()
         publish(self, buffer, version, applied_through)
 
-    def freeze(self: ProjectedParameters) -> int:
+    def freeze(self: ShadowParameters) -> int:
         buffer = self._pool.take()
         self._pool[buffer][:] = last[id(self)]
         return buffer
 
-    monkeypatch.setattr(ProjectedParameters, "publish", remember)
-    monkeypatch.setattr(ProjectedParameters, "freeze", freeze)
+    monkeypatch.setattr(ShadowParameters, "publish", remember)
+    monkeypatch.setattr(ShadowParameters, "freeze", freeze)
     caught("its shadow is version")
 
 

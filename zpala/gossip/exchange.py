@@ -32,7 +32,7 @@ from zpala.gossip.membership import LocalNodeState, Member
 from zpala.gossip.messages import ExchangeData, ExchangeDone, ExchangeId, ExchangeOffer
 from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.phases import ENDED, EXITING
-from zpala.gossip.snapshots import BufferPool, ProjectedParameters, Snapshot, SnapshotComparator
+from zpala.gossip.snapshots import BufferPool, ShadowParameters, Snapshot, SnapshotComparator
 
 DURATIONS_KEPT = 64  # The number of recent exchanges whose durations are kept.
 FIRST_DURATION_S = 0.01  # The assumed median duration before the first exchange.
@@ -73,7 +73,7 @@ class ExchangeCoordinator:
     """Averages this node's parameters with those of peers, in one exchange at a time."""
 
     def __init__(
-        self, node: LocalNodeState, schema: ParameterLayout, pool: BufferPool, shadow: ProjectedParameters
+        self, node: LocalNodeState, schema: ParameterLayout, pool: BufferPool, shadow: ShadowParameters
     ) -> None:
         self.current: Exchange | None = None
         # ``PartnerSelector`` sets this callback. It is called for every ended exchange, after the buffers are released.

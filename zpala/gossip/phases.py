@@ -20,16 +20,19 @@ Finished nodes are still ``ACTIVE``, so the new node finds their run, and loads 
 They don't fire ALL_DRAINED while they know of a neighbour that is ``COPYING``. Then one of two
 things happens:
 
-* The transfer completes. The node is RUNNING, takes the ``finish_reason`` of its peers at once, and
-  drains with them. DRAINED neighbours return to FINISHED until their parameters have converged again.
-* The peers leave first, by DRAIN_TIMEOUT. DONORS_LOST takes the node back to WAITING, where it
-  behaves like a node that has come after the end: it waits for others, and may start a run.
+* The transfer completes. The node is RUNNING, takes the ``finish_reason`` from its peers' next
+  heartbeat, and drains with them. DRAINED neighbours return to FINISHED until their parameters
+  have converged again.
+* The peers leave first: by DRAIN_TIMEOUT, or before they have learned that the node is JOINING.
+  DONORS_LOST takes the node back to WAITING, where it behaves like a node that has come after the
+  end: it waits for others, and may start a run.
 
 Adding a phase
 --------------
 Add it to ``Phase``, to ``TRANSITIONS`` and to the sets below whose description it meets. Fire its
-triggers in the module that detects them. ``python -m tests.pages.reference`` redraws the manual's
-diagram.
+triggers in the module that detects them. Every transition resets ``since``, from which timeouts
+count. ``codec.VERSION`` stays, because a phase travels as a string, and nodes with different code
+reject each other. ``python -m tests.pages.reference`` redraws the manual's diagram.
 """
 
 from __future__ import annotations

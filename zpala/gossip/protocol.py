@@ -45,7 +45,7 @@ from zpala.gossip.phases import ENDED, EXITING, FINAL, LEARNING, Phase, PhaseTri
 from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions, TransferBuffers
 from zpala.gossip.sessions import Sessions
 from zpala.gossip.shutdown import Shutdown
-from zpala.gossip.snapshots import BufferPool, ProjectedParameters
+from zpala.gossip.snapshots import BufferPool, ShadowParameters
 from zpala.gossip.startup import Startup
 from zpala.gossip.state_transfer import Donor, Joiner
 from zpala.gossip.topology import Topology
@@ -105,7 +105,7 @@ class Protocol:
         self._lent = -1  # the buffer that is lent to the learner for its next snapshot
 
         self._pool = BufferPool(memory.buffers)
-        self._shadow = ProjectedParameters(self._pool)
+        self._shadow = ShadowParameters(self._pool)
         self._exchanges = ExchangeCoordinator(node, memory.schema, self._pool, self._shadow)
         detector = self._detector = FailureDetector(node.members, node.settings)
         known = self._known = ProcessTable(node, detector, goal.budget, history.resumed)

@@ -18,7 +18,7 @@ from zpala.gossip.messages import RETURNS, EndReason
 from zpala.gossip.phases import COPYING, ENDED, Phase, PhaseTrigger
 from zpala.gossip.protocol_arguments import StopConditions
 from zpala.gossip.settings import DRAIN_S
-from zpala.gossip.snapshots import ProjectedParameters
+from zpala.gossip.snapshots import ShadowParameters
 
 # Targets are not tested until all nodes have reported an episode, or at least this time has passed.
 FIRST_EPISODES_S = 30.0
@@ -34,7 +34,7 @@ class Shutdown:
         known: ProcessTable,
         exchanges: ExchangeCoordinator,
         heartbeats: Heartbeats,
-        shadow: ProjectedParameters,
+        shadow: ShadowParameters,
         goal: StopConditions,
     ) -> None:
         self._node = node

@@ -1,7 +1,7 @@
 """Snapshots of the parameters: their buffers, freezing them, and the arithmetic of averaging.
 
 * ``BufferPool`` counts the references to each buffer.
-* ``ProjectedParameters`` (the *shadow*) has the parameters that the learner will have after all queued deltas: the
+* ``ShadowParameters`` (the *shadow*) has the parameters that the learner will have after all queued deltas: the
   last published snapshot plus the deltas that it doesn't contain yet. Exchanges freeze the shadow. If they froze
   the last snapshot, several exchanges would correct the same difference. Freezing is copy-on-write: the exchange
   takes a reference to the buffer, which is then read-only.
@@ -81,7 +81,7 @@ class BufferPool:
         return self._holders[index] == 1
 
 
-class ProjectedParameters:
+class ShadowParameters:
     """The parameters that the learner will have after adding all queued averaging deltas to its last snapshot.
 
     While a parameter exchange or an outgoing message also references these parameters' buffer, the ``BufferPool`` must
@@ -256,7 +256,7 @@ class Snapshot(NamedTuple):
 class SnapshotComparator:
     """Takes read-only snapshots of this node's parameters, and computes the averaging delta to a peer's snapshot."""
 
-    def __init__(self, schema: ParameterLayout, pool: BufferPool, shadow: ProjectedParameters) -> None:
+    def __init__(self, schema: ParameterLayout, pool: BufferPool, shadow: ShadowParameters) -> None:
         self._nbytes = schema.nbytes
         self._trainable_from = schema.trainable_from
         self._pool = pool
