@@ -1,6 +1,6 @@
-"""A simulated learner that runs a real ``Strategy`` on a real ``TransitionStore``. It supplies
-``EnvironmentStepper``,
-``GossipLink`` and ``LearningRateScaling``.
+"""A simulated learner that runs a real ``Strategy`` on a real ``TransitionStore``.
+
+It supplies the strategy's ``EnvironmentStepper``, ``GossipLink`` and ``LearningRateScaling``.
 
 No call can wait in virtual time. So a call that would wait returns at once, and the learner rests after a turn in which
 nothing has happened. Learning moves the learner's clock ahead of the cluster's, and it rests until they are equal.

@@ -331,7 +331,7 @@ class GossipConnection:
                 raise Error(event.text, event.exit_code)
 
     def _apply(self) -> None:
-        """Loads any training state from a peer, adds the averaging deltas, and serves any request for the own state."""
+        """Loads any peer's training state, adds the averaging deltas, and serves any request for this node's state."""
         if (peer_state := self._buffers.load_peer_state()) is not None:
             if self._started:
                 self.version = max(self.version, peer_state.version)

@@ -84,7 +84,7 @@ class FlatModel(FlatVector):
 
     @torch.no_grad()
     def follow(self) -> None:
-        """Makes every trainable parameter a view of the flat vector again, if PyTorch has reallocated it.
+        """Makes each trainable parameter that PyTorch has reallocated a view of the flat vector again.
 
         On a GPU, ``flatten_parameters()`` of an LSTM moves the parameters in every forward pass. Adding,
         removing, unfreezing or reshaping a parameter raises RuntimeError within a second.

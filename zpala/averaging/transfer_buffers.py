@@ -22,7 +22,7 @@ ALONE_S = 0.1  # shortest time between two snapshots of a node without live peer
 
 
 class TransferBufferCopier:
-    """Copies parameters, averaging deltas and training state between a model and the gossip thread's staging buffers.
+    """Copies parameters, averaging deltas and training state between a model and the gossip thread's transfer buffers.
 
     It queues the gossip thread's requests, and serves them when the learner is between two optimiser steps.
     """
@@ -59,9 +59,10 @@ class TransferBufferCopier:
 
     @torch.no_grad()
     def snapshot(self, *, urgent: bool, alone: bool) -> int | None:
-        """Copies changed parameters into the gossip thread's staging buffer. Returns its index, or None if skipped.
+        """Copies changed parameters into the lent transfer buffer. Returns its index, or None if it copies nothing.
 
-        Copies are rate-limited unless ``urgent``, and more strictly if the node is ``alone`` (has no live peers).
+        Copies are rate-limited, unless they are ``urgent`` or contain a new averaging delta. The limit is stricter if
+        the node is ``alone`` (has no live peers).
         """
         now = self._clock()
         interval_s = max(self._copy_s / PUBLISH_SHARE, ALONE_S if alone else 0.0)
@@ -108,7 +109,7 @@ class TransferBufferCopier:
 
     @torch.no_grad()
     def capture(self) -> int | None:
-        """Copies the training state into the staging buffers if a peer has requested it. Returns the request's id."""
+        """Copies the training state into the transfer buffers if a peer has requested it. Returns the request's id."""
         state_id = self.wanted_state_id
         # The same vectors hold an incoming peer state until that has been loaded.
         if state_id is None or self.peer_state is not None:

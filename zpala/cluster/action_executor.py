@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 
 class Backend(Protocol):
-    """Observes and controls one node's process, such as over ssh or Slurm.
+    """Observes and controls one node's process, for example over ssh or through Slurm.
 
     Its methods raise ``Error``; any thread may close it.
     """

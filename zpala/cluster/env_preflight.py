@@ -87,8 +87,7 @@ def preflight_here(
             error.args = (f"{error}\nThe preflight check ran on this machine. {NO_PREFLIGHT}",)
         raise
     spec = preflight.spec
-    # With more threads, a worker that is forked later would wait forever for its parent's OpenMP
-    # threads.
+    # With more threads, a worker that is forked later would wait forever for its parent's OpenMP threads.
     with torch_threads(1):
         network = check_parts(config, spec)
     for callback in config.run.callbacks:

@@ -51,8 +51,8 @@ class LaunchPlan(BaseModel):
     run: Path
     folder: str  # the name of the run's folder on other machines, or "" if the nodes are local
     hosts: list[Host] = []  # the nodes with their public keys; a run on Slurm has none
-    # Identifies the last launch that started all nodes: a digest of the manifest and hosts.txt, and a random nonce; see
-    # ``HelperRpcServer.view``.
+    # Identifies the last launch that started all nodes: a digest of the manifest and hosts.txt, and a random nonce.
+    # See ``HelperRpcServer.view``.
     launch: str = "none yet"
     config: str = ""  # the settings, in TOML
     manifest: str = ""  # the ``Manifest`` in TOML; the run directory's copy might have been changed

@@ -391,7 +391,8 @@ def never_reached(observed: ObservedState) -> list[int]:
 def exit_status(observed: ObservedState) -> int:
     """Returns the exit status of the node that failed first, or 0.
 
-    A node that was killed or never started doesn't count as failed if another node has finished the run.
+    A node that was killed or never started doesn't count as failed if another node has finished the run, unless this
+    command has killed it.
     """
     is_done = is_finished(observed)
     is_stopped = any(node.last.state is DisplayState.STOPPED for node in observed.nodes)

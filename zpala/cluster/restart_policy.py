@@ -25,7 +25,7 @@ def plan_restart(attempts: int, *, made_progress: bool, crashed_after_s: float |
     """Evaluates the last start of a node, and returns when to restart the node, or None to give up.
 
     Args:
-        attempts: The last start plus the consecutive failed starts before it (``failures + 1``). It is 0 at first.
+        attempts: The number of failed starts in a row before the last start, plus 1. It is 0 before the first start.
         made_progress: Whether the last process collected env_steps itself. Its peers' env_steps don't count.
         crashed_after_s: That process's lifetime, or None if it did not crash, but was interrupted by a scheduler.
     """

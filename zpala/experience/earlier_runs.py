@@ -47,7 +47,7 @@ def read_runs(
 
     Transitions are deduplicated by experience log and position, because several runs may contain the same log.
     Unless ``insists`` is set, the earlier environment must have had the same code and settings as the new one.
-    If the new environment has no wrappers (``has_wrappers``), the rewards are the raw ones, before any earlier wrapper.
+    ``has_wrappers`` says whether the new environment has wrappers. If it has none, the raw rewards are used.
 
     Raises:
         ConfigError: A run has no transitions, or they are invalid or incompatible with the new run.

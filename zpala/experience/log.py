@@ -75,7 +75,7 @@ class ExperienceLog:
 
     @property
     def is_kept(self) -> bool:
-        """Whether files or a replay buffer need the transitions, so that even synchronous rollouts must be logged."""
+        """Whether log files or a replay buffer need the transitions, so that even lock-step rollouts are logged."""
         return self.writer is not None or self.replay is not None
 
     @property

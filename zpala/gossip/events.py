@@ -160,7 +160,7 @@ class RunStepCounts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CaptureState:
-    """Tells the learner to copy its parameters and optimiser state between two updates, for nodes that join."""
+    """Tells the learner to copy its training state between two updates, for nodes that join or fall behind."""
 
     state_id: int
 
@@ -212,7 +212,7 @@ class SnapshotPublished:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateCaptured:
-    """The learner's reply to ``CaptureState``: it has copied its parameters and optimiser state."""
+    """The learner's reply to ``CaptureState``: it has copied its training state."""
 
     state_id: int
     version: int

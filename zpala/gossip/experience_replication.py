@@ -79,9 +79,7 @@ class ExperienceReplicator:
         return min([digest_at, *(request.sent_at + timeout_s for request in self._requests.values())])
 
     def on_heartbeat(self, has_distant_nodes: bool) -> None:
-        """Schedules some experience logs' lengths to be sent to the peers again, in case a ``ExperienceLogDigest`` was
-        lost.
-        """
+        """Schedules the lengths of some experience logs to be announced again, in case a digest was lost."""
         for log in list(islice(self._known, ENTRIES_SENT_MAX // 2)):
             self._known[log] = self._known.pop(log)  # The logs take turns.
             self._unannounced[log] = None
@@ -91,8 +89,7 @@ class ExperienceReplicator:
     # ---- from the learner ------------------------------------------------------------------------
 
     def on_round(self, own_round: BatchRoundStatus) -> None:
-        """Schedules an anti-entropy digest with the learner's ``BatchRoundStatus`` and the new length of its experience
-        log.
+        """Schedules a digest with the learner's ``BatchRoundStatus`` and the new length of its experience log.
 
         The first call announces all stored experience logs, because the learner may have loaded some from disk.
         """
@@ -171,9 +168,7 @@ class ExperienceReplicator:
     # ---- after every event -----------------------------------------------------------------------
 
     def advance(self, now: float) -> None:
-        """Requests missing transitions, notifies the learner of received ones, and sends a ``ExperienceLogDigest`` if
-        due.
-        """
+        """Requests missing transitions, notifies the learner of received ones, and sends a digest if one is due."""
         self._ask(now)
         self._deliver(now)
         if self._has_changes and now >= self._digest_sent_at + DIGEST_INTERVAL_S:
@@ -215,8 +210,7 @@ class ExperienceReplicator:
     def _lacks_steps_of(self, member: Member) -> bool:
         """Returns whether this node has yet to catch up with the peer's experience logs.
 
-        The peer's first ``ExperienceLogDigest`` gives the total length of all its logs, even of those not announced
-        yet.
+        The peer's first digest gives the total length of all its logs, even of those that it hasn't announced yet.
         """
         total = member.first_total
         return total is None or total > self._store.total or not self._reached.issuperset(member.ahead)

@@ -56,8 +56,7 @@ class FailureDetector:
     def set_topology(self, topology: Topology, rank: int) -> None:
         """Computes the longest time that a relayed heartbeat needs to reach the node ``rank``.
 
-        At every hop, a process table entry waits for the next heartbeat that has room for it, and its age is rounded
-        up.
+        At every hop, a process table entry waits for the next heartbeat with room for it, and its age is rounded up.
         """
         heartbeats_per_hop = math.ceil((topology.size - 1) / (ENTRIES_SENT_MAX - 1))
         hop_s = heartbeats_per_hop * self._settings.heartbeat_s + AGE_UNIT_S

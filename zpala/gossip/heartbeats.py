@@ -11,8 +11,7 @@ mean return.
   missed only if a node restarts twice, and no node that knows the second process's count has received the first
   process's count.
 * Each entry has the age of its rank's last heartbeat, and every hop adds to that age.
-* Heartbeats also relay the environment arguments that the user's callbacks have set last, so that they
-reach all nodes.
+* Heartbeats also relay to all nodes the environment arguments that the user's callbacks have set last.
 
 The learner gets the same numbers as a ``ClusterView`` with every heartbeat.
 """

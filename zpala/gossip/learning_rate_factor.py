@@ -49,7 +49,7 @@ class LearningRateFactor:
         self._square_distance = 0.0
 
     def updated(self, live: int) -> None:
-        """Recomputes the learning-rate factor before each local model update, for ``live`` nodes including this one."""
+        """Recomputes the learning-rate factor after each local model update, for ``live`` nodes including this one."""
         self._updates += 1
         self.nodes += SMOOTHING * (live - self.nodes)
         if abs(live - self.nodes) < 0.01:
@@ -60,8 +60,7 @@ class LearningRateFactor:
         """Updates the estimated correlation between the nodes' parameter updates, after an exchange with a peer.
 
         ``live`` is the number of live nodes, at least 2. ``square_distance`` is the squared distance between the two
-        nodes' parameters. ``square_moved`` is the sum of the squared norms of this node's updates since its last
-        exchange.
+        nodes' parameters. ``square_moved`` sums the squared norms of this node's updates since its last exchange.
         """
         self._exchanges += SMOOTHING * (1.0 - self._exchanges)
         self._updates_per_exchange += SMOOTHING * (self._updates - self._updates_per_exchange)

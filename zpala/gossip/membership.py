@@ -241,7 +241,7 @@ class Membership:
     # ---- faulty learners -------------------------------------------------------------------------
 
     def is_stalled(self, member: Member, now: float) -> bool:
-        """Returns whether the peer's learner hangs, even if the peer's network thread still sends heartbeats."""
+        """Returns whether the peer's learner hangs, even if the peer's proxy thread still sends heartbeats."""
         limit_s = max(self._settings.dead_s, STALL_PERIODS * member.update_period_s)
         return member.updates >= WARM_UPDATES and now - member.progress_at > limit_s
 
@@ -291,7 +291,7 @@ class LocalNodeState:
     finish_reason: str = ""
     learner_waits: bool = False  # whether the learner is at its staleness limit
     has_extra_state: bool = False  # whether a state transfer has extra state besides the vectors
-    shares_steps: bool = False  # whether the nodes share their transitions; see ``log_replication``
+    shares_steps: bool = False  # whether the nodes share their transitions; see ``experience_replication``
     rounds: dict[int, m.BatchRoundEntry] = field(default_factory=dict)  # the latest round status of each rank
     unknown_until: float = -math.inf  # Until then, this node starts no run, because a peer's hosts.txt lacks it.
     # The time of each rank's last configuration mismatch or conflict of run ids.
@@ -431,7 +431,7 @@ class LocalNodeState:
         """Returns whether models with these versions may be averaged; always True unless the nodes share transitions.
 
         Nodes that share their transitions make the same updates, and their versions count the env_steps learned from.
-        The versions may differ by at most half an update, because averaging with an older model would undo progress.
+        The versions may differ by at most half a batch, because averaging with an older model would undo progress.
         """
         return not self.shares_steps or 2 * abs(version - other_version) <= self.round.size
 

@@ -213,7 +213,7 @@ class BatchRoundStatus(NamedTuple):
 
 
 class BatchRoundEntry(NamedTuple):
-    """One process's progress in collecting the next update's transitions, as a ``ExperienceLogDigest`` relays it.
+    """One process's progress in collecting the next update's transitions, as an ``ExperienceLogDigest`` relays it.
 
     Of a process's entries, the one with the higher ``serial`` is newer.
     """
@@ -352,9 +352,7 @@ class StateData:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExperienceLogDigest:
-    """An anti-entropy digest: the lengths of some of the sender's experience logs, and the nodes'
-    ``BatchRoundStatus``.
-    """
+    """An anti-entropy digest: the lengths of some of the sender's experience logs, and the nodes' round statuses."""
 
     session: Count
     run_id: RunId

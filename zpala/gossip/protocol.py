@@ -481,7 +481,7 @@ class Protocol:
         return self._advance(now)
 
     def on_cost(self, seconds: float, now: float) -> list[Action]:
-        """Counts the network thread's CPU time against ``gossip.max_share``, which limits how often it averages."""
+        """Counts the proxy thread's CPU time against ``gossip.max_share``, which limits how often it averages."""
         self._partners.pacing.cost(seconds, now)
         return []
 

@@ -244,7 +244,7 @@ def _block_square_norm(block: Vector) -> float:
 
 
 class Snapshot(NamedTuple):
-    """A read-only copy of this node's parameters, to average with one peer. Its owner must release the ``buffer``."""
+    """A read-only reference to this node's parameters, for one exchange. Its owner must release the ``buffer``."""
 
     buffer: int
     version: int

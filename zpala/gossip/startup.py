@@ -240,8 +240,7 @@ class Startup:
     def _merge(self, now: float) -> None:
         """When a node that has trained alone first finds training peers, loads the most advanced peer's state.
 
-        It does so only if that peer's model version is higher. Averaging instead would undo some of that peer's
-        progress.
+        It does so only if that peer's model version is higher. Averaging would undo some of that peer's progress.
         """
         node = self._node
         donors = self._donors()

@@ -193,8 +193,7 @@ class Donor:
     def on_request(self, member: Member, request: StateRequest, now: float) -> None:
         """Sends the requested part of this node's training state, if that state is still available.
 
-        Otherwise the transfer starts from the first part of a recent state, which the learner may have to capture
-        first.
+        Otherwise it sends the first part of a recent state. The learner may have to capture such a state first.
         """
         held = self._held
         is_recent = now - self._held_since < request.age_max_ms / 1000

@@ -251,7 +251,7 @@ class Node:
     def _skip_to(self, cluster_env_steps: int) -> None:
         """Discards the recent episode statistics if a far older or newer model has replaced the resumed one.
 
-        ``cluster_env_steps`` is the sum of all nodes' env_steps in the replacing model, which comes from another node.
+        The new model comes from another node, and ``cluster_env_steps`` is the run's env_steps count at that model.
         """
         if (earlier := self._setup.earlier) is not None:
             self.report.skip(cluster_env_steps - earlier.summary.cluster_env_steps)

@@ -31,7 +31,7 @@ class ShutdownHandler:
 
     Use it as a context manager around the node's whole lifetime, in the main thread.
 
-    SIGINT, SIGTERM, SIGUSR1 and, unless nohup ignores it, SIGHUP set the attribute ``signal``, which all blocking calls
+    SIGINT, SIGTERM, SIGUSR1 and, unless nohup ignores it, SIGHUP set the attribute ``signal``, which the node's waits
     poll. A second Ctrl-C ends the process at once, unless it comes within ``SAME_SIGNAL_S``. Repeats of the other
     signals are ignored, because schedulers send them again while the checkpoint is written.
     """

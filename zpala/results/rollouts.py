@@ -38,7 +38,7 @@ class PolicyStep(NamedTuple):
 
 
 def isolated(settings: EnvironmentConfig) -> EnvironmentConfig:
-    """Returns evaluation settings with one worker process per environment instance, unless instances can share one.
+    """Returns evaluation settings with one worker process per environment instance, unless they can share a process.
 
     Sharing may be unsafe if training used worker processes, or ran only a single instance of the user's environment.
     """

@@ -143,8 +143,7 @@ def _columns(file: LogFileChunk, steps: Steps) -> Columns:
 def _in_units(prefix: str, stored: NDArray[Any], arrays: list[ArrayLayout]) -> Columns:
     """Decodes the logged observations or actions ``stored`` [N, ...] into one column per scalar.
 
-    ``arrays`` describes where and how each array of the space is stored in a row. Column names begin with
-    ``prefix``.
+    ``arrays`` describes how a row stores each array of the space. Column names begin with ``prefix``.
     """
     rows = np.ascontiguousarray(stored).reshape(len(stored), -1).view(np.uint8)
     bytes_left = rows.shape[1]

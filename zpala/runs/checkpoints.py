@@ -548,7 +548,7 @@ def _creating(path: Path) -> Iterator[None]:
 
 
 def _move(source: Path, target: Path) -> None:
-    """Moves the checkpoint ``source`` over ``target``. For crash safety, it completes a copy before it deletes."""
+    """Moves the checkpoint ``source`` over ``target``. For crash safety, it deletes ``source`` last."""
     _copy(source, target)
     _remove(source)
 

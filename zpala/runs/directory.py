@@ -86,8 +86,8 @@ class LaunchInfo(BaseModel, frozen=True):
     """A run's launch method, id and node count, as in its launch.json. A run without that file has the defaults."""
 
     launcher: LaunchMethod = LaunchMethod.MANUAL
-    # The id of the launcher's ``LaunchPlan``, once that is saved. With a rendezvous, it is also the protocol's run
-    # id.
+    # The id of the launcher's ``LaunchPlan``, once that is saved.
+    # With a rendezvous, it is also the protocol's run id.
     id: str = Field("", pattern="^([0-9a-f]{16})?$")
     nodes: int = Field(0, ge=0, le=2**16)  # the number of nodes that zpala launch has started
 
@@ -164,7 +164,7 @@ def write_facts(run: Path, facts: LaunchInfo) -> None:
 
 
 def reserve_run(run: Path, hosts_text: str, facts: LaunchInfo) -> None:
-    """Creates the directory ``run``, with ``facts`` as launch.json and with a hosts.txt, unless it has a hosts.txt.
+    """Creates the directory ``run``, its launch.json (``facts``) and its hosts.txt, unless that hosts.txt exists.
 
     If several commands do this at once, even on different machines, only one writes each file.
     """

@@ -2,7 +2,7 @@
 
 A node keeps the revisions of its manifest in ``manifests/``, and adds one whenever it resumes with a change. Every
 checkpoint contains the revision that it was trained with, so it can be copied without its run. Reading a manifest
-executes nothing; ``trust`` decides whether the code that it names may run.
+executes nothing; ``code_trust.py`` decides whether the code that it names may run.
 """
 
 from __future__ import annotations

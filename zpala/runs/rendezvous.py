@@ -100,8 +100,8 @@ class RendezvousListing(NamedTuple):
 class Rendezvous:
     """Reads and writes the rendezvous folder in the run directory ``run``. The methods may raise OSError.
 
-    Nodes publish their addresses in that shared folder, to find each other.
-    With ``checks``, reading raises SecurityError if another user could have written the folder.
+    Nodes publish their addresses in that shared folder, to find each other. With ``checks``, reading raises
+    SecurityError if another user could have written the folder.
     """
 
     def __init__(self, run: Path, *, checks: bool = False) -> None:

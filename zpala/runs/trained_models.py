@@ -118,7 +118,7 @@ def are_separate_runs(runs: Sequence[Path]) -> bool:
 def load_seeds(
     runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None
 ) -> tuple[dict[int, list[Checkpoint]], list[str]]:
-    """Loads runs that differ only in their seeds. Returns the nodes' checkpoints by seed, and what is left out."""
+    """Loads runs that differ only in their seeds. Returns the checkpoints by seed, and messages about omitted ones."""
     by_seed: dict[int, list[Checkpoint]] = {}
     runs, missing = started_runs(runs, "checkpoints/*")
     first: Manifest | None = None

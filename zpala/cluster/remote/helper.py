@@ -255,8 +255,8 @@ class HelperRpcServer:
     def tidy(self, fetched: Mapping[str, Sequence[object]]) -> bool:
         """Deletes the uploads, the ``fetched`` files and zpala's bookkeeping files. Returns whether any files remain.
 
-        ``fetched`` lists the node's files that the launcher has downloaded, in the format of ``node_files``. The files
-        that remain are replay buffers in checkpoints, and those that the user's code has written.
+        ``fetched`` lists the node's files that the launcher has downloaded, in the format of ``node_files``. Replay
+        buffers in checkpoints, backup folders and the files that the user's code has written remain.
         """
         if not self._folder.exists() or is_locked(self._folder):
             return self._folder.exists()

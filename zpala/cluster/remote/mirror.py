@@ -80,7 +80,7 @@ class NodeDirectoryMirror:
         files, checkpoints = _split(view.files)
         steps = {name: files.pop(name) for name in sorted(files) if re.fullmatch(STEPS, name)}
         messages = []
-        with suppress(FileChanged):  # The node has replaced a file, and the next snapshot lists the new one.
+        with suppress(FileChanged):  # The node has replaced a file, and the next listing has the new one.
             copy(source(""), LocalFolder(self.directory), files)
             missing = self._missing(checkpoints)
             for name in missing[:1] if view.stage is ProcessStage.TRAINING else missing:

@@ -96,8 +96,7 @@ class SlurmClient:
     def of_this_shell(cls, cluster: str = "", earlier: Mapping[str, str] | None = None) -> SlurmClient:
         """Returns a client for ``cluster`` (the option -M), or else for the cluster that this shell's variables name.
 
-        ``earlier`` has the Slurm environment variables that an earlier command used. This shell's variables override
-        them.
+        ``earlier`` has the Slurm environment variables of an earlier command. This shell's variables override them.
         """
         site = {**(earlier or {}), **{name: value for name, value in os.environ.items() if _SITE.match(name)}}
         if cluster := cluster or site.get("SBATCH_CLUSTERS") or site.get("SLURM_CLUSTERS", ""):

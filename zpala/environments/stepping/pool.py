@@ -101,9 +101,7 @@ class ActorGroup:
 
 
 class ReadyGroups(NamedTuple):
-    """The result of ``EnvironmentPool.recv``: the actor groups that have finished a step, and the episodes that have
-    ended.
-    """
+    """The result of ``EnvironmentPool.recv``: the actor groups that have finished a step, and the ended episodes."""
 
     groups: list[ActorGroup]
     episodes: list[Episode]

@@ -179,8 +179,8 @@ class EnvRunner:
             began = time.perf_counter()
             cpu_began = time.thread_time()
             self._serve(request, row, reply)
-            # CPU time is unaffected by other busy processes, but omits blocking. So use wall time if the thread
-            # blocked.
+            # CPU time is unaffected by other busy processes, but omits blocking.
+            # So use wall time if the thread blocked.
             has_waited = resource.getrusage(_THIS_THREAD).ru_nvcsw > waits
             reply.busy_s = time.perf_counter() - began if has_waited else time.thread_time() - cpu_began
 

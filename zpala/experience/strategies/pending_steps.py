@@ -69,12 +69,12 @@ class PendingSteps:
         self.lengths[log] = length
 
     def first_pending(self, log: ExperienceLogId, slot: int = ALL_SLOTS) -> int:
-        """Returns the position in ``log`` before which all transitions of the environment ``slot`` are consumed."""
+        """Returns the position in ``log`` before which ``slot`` (an environment or agent) has nothing pending."""
         positions = self._offsets.get(log, {})
         return max(positions.get(ALL_SLOTS, 0), positions.get(slot, 0))
 
     def consume(self, stream: Stream, position: int) -> None:
-        """Marks as consumed, and dequeues, one environment's transitions before ``position`` in its experience log."""
+        """Dequeues the transitions of ``stream`` before ``position`` in its log, and marks them as consumed."""
         log, slot = stream
         steps = self.streams.get(stream, [])
         if count := bisect_left(steps, (position,)):
@@ -112,7 +112,7 @@ class PendingSteps:
             self.consume(stream, self.first_pending(*stream))
 
     def positions(self) -> Positions:
-        """Returns how far learning has consumed each experience log, and the offsets of environments that are ahead."""
+        """Returns how far learning has consumed each experience log, and the offsets of the slots that are ahead."""
         firsts = dict(self.lengths)
         for (log, _), steps in self.streams.items():
             firsts[log] = min(firsts[log], steps[0].position)

@@ -141,8 +141,8 @@ class SharedBatch(SharingStrategy):
     def reused_steps(self, batch: Batch) -> Batch | None:
         """Returns the earlier transitions to prepend to each trajectory fragment in ``batch``, or None to reuse none.
 
-        A fragment is one environment's consecutive transitions. It is extended to what that environment contributes to
-        a whole number of batches, so that every transition is used equally often.
+        A fragment has the consecutive transitions of one environment or agent. It is extended to span a whole number of
+        batches, so that every transition is used equally often.
         """
         slots = max(len(batch), self.run_slots())  # The batch may include slots of nodes that are gone.
         rounds = math.ceil(self.settings.shortest * slots / self.size)
@@ -159,7 +159,7 @@ class SharedBatch(SharingStrategy):
     def _keep_for_reuse(self, stream: Stream, steps: list[EncodedTransition]) -> None:
         """Keeps the consumed ``steps`` to extend the trajectory fragments of later batches.
 
-        At the memory limit, it evicts the transitions of the least recently used environment.
+        At the memory limit, it evicts the transitions of the least recently used environment or agent.
         """
         if self._reused_max:
             self._used[stream] = (self._used.pop(stream, []) + steps)[-self._reused_max :]

@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 
 
 class RoundDecision(Enum):
-    """What a node does next with its model: wait, learn from the next batch, or load a neighbour's state."""
+    """A node's next action: wait, learn from the next batch, or load a neighbour's state."""
 
     WAIT = auto()
     UPDATE = auto()
@@ -248,7 +248,7 @@ class SharingStrategy(Strategy):
 
     @property
     def lead(self) -> int:
-        """How many more env_steps the most advanced neighbour's model has learned from than this node's model."""
+        """The number of env_steps by which the most advanced neighbour's model is ahead of this node's model."""
         return self._view.leading - self.progress.learned
 
     @property

@@ -31,8 +31,8 @@ from zpala.experience.strategies.pending_steps import Batch, ConsumerOffsets, En
 from zpala.gossip.events import ApplyAveragingDelta, ClusterView
 from zpala.gossip.messages import STEPS_MAX, BatchRoundStatus, ExperienceLogId
 
-# A segment has at most this many transitions. That is several times the usual horizon of GAE, 1 / (1 - gamma lambda) =
-# 17.
+# A segment has at most this many transitions. That is several times the usual horizon of GAE,
+# 1 / (1 - gamma lambda) = 17.
 SEGMENT_STEPS = 64
 SEGMENTS = 4  # PPO divides a slot's share of a round into this many segments, so that few transitions wait.
 TURN_S = 0.1  # ``advance`` waits at most this long, so that the node can serve its peers and its user.
@@ -190,7 +190,7 @@ class Strategy(ABC):
     def run_slots(self, hosts: int) -> int:
         """Estimates the number of slots (one per environment and agent) on all nodes.
 
-        ``hosts`` is the number of nodes that the run's settings list.
+        ``hosts`` is the number of nodes in the host list when this node started.
         """
 
     def config_fingerprint(self, agents: int) -> str:
@@ -224,7 +224,7 @@ class Strategy(ABC):
         self._ready = None
 
     def skip_own(self) -> None:
-        """Discards this node's transitions that await learning, before its environments step synchronously again."""
+        """Discards this node's transitions that await learning, before its environments return to lock step."""
         self.steps.consume_log(self.log, self.steps.lengths[self.log])
         self._count_own_steps()
 
@@ -240,9 +240,8 @@ class Strategy(ABC):
     def ready(self, at_least: int = 0) -> int:
         """Returns the number of pending (not yet consumed) transitions that may enter a batch now.
 
-        An environment's transitions usually may do so only in complete segments, which are sequences of a fixed length.
-
-        If fewer than ``at_least`` transitions are pending in total, it returns that total as a cheap upper bound.
+        Transitions usually enter a batch only in complete segments, which are sequences of a fixed length. If fewer
+        than ``at_least`` transitions are pending in total, it returns that total as a cheap upper bound.
         """
         if (waiting := self.steps.waiting.total()) < at_least:
             return waiting
@@ -285,10 +284,10 @@ class Strategy(ABC):
         self.progress.open_env_steps = 0
 
     def _cut_segments(self, expected: int, shortest: int) -> None:
-        """Sets the lengths of the segments in which an environment's consecutive transitions enter a batch.
+        """Sets the lengths of the segments in which a slot's consecutive transitions enter a batch.
 
-        Each environment contributes about ``expected`` transitions to a batch. The first of its segments in a batch has
-        at least ``min(shortest, expected)`` transitions.
+        Each slot (environment or agent) contributes about ``expected`` transitions to a batch. Its first segment in a
+        batch has at least ``min(shortest, expected)`` transitions.
         """
         self._segment_steps = self._first_steps = min(expected, SEGMENT_STEPS)
         if shortest := min(shortest, expected):
@@ -298,7 +297,7 @@ class Strategy(ABC):
         self._ready = None
 
     def _segment_ends(self, stream: Stream) -> range:
-        """Returns the possible numbers of transitions that one environment's ``stream`` may contribute to the batch."""
+        """Returns the possible numbers of pending transitions that ``stream`` may contribute to the batch."""
         count = len(self.steps.streams[stream])
         if self._may_wait(stream):
             return range(self._first_steps, count + 1, self._segment_steps)
@@ -310,7 +309,7 @@ class Strategy(ABC):
         return sum(ends[-1] for stream in self.steps.streams if (ends := self._segment_ends(stream)))
 
     def _may_wait(self, stream: Stream) -> bool:
-        """Returns whether one environment's transitions (``stream``) must fill a fixed-length sequence to be used."""
+        """Returns whether the transitions of ``stream`` must fill a fixed-length segment before they enter a batch."""
         _, slot = stream
         return slot not in self._resting
 
@@ -319,4 +318,4 @@ class Strategy(ABC):
         return math.inf
 
     def _keep_for_reuse(self, stream: Stream, steps: list[EncodedTransition]) -> None:  # noqa: B027 - optional
-        """A hook that gets the ``steps`` of one environment (``stream``) once they no longer await learning."""
+        """A hook that gets the ``steps`` of one environment or agent (``stream``) once they are consumed."""

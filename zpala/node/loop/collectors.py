@@ -43,8 +43,8 @@ class Collector(Protocol):
     def collect(self, link: GossipLink, meanwhile: Callable[[], None]) -> tuple[Rollout, Batch | int]:
         """Collects the rollout for the next update, and returns it with the argument for ``Strategy.commit``.
 
-        That argument is the ``Batch`` of transitions in the rollout, or in lock step just their number.
-        It calls ``meanwhile`` whenever it waits for the environments or the peers.
+        That argument is the ``Batch`` of transitions in the rollout, or in lock step just their number. The method
+        calls ``meanwhile`` whenever it waits for the environments or the peers.
         """
 
     def release_episodes(self) -> None:
@@ -329,7 +329,7 @@ class HybridCollector:
         self._current.log_last_steps()
 
     def _suits_lock_step(self, link: GossipLink) -> bool:
-        """Returns whether the environments may step synchronously: no peers, and no unlearned transitions to keep."""
+        """Returns whether lock step is possible: the node has no peers, and may skip any pending transitions."""
         if link.view.live or link.view.joining:
             return False
         # Switching to lock step skips this node's few pending transitions, which is acceptable only if they were cheap.

@@ -163,7 +163,7 @@ class Compiler(Executor):
     def _call(self, purpose: str, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
         """Calls the compiled form of ``function`` if it is ready, or else runs it eagerly and measures the time.
 
-        ``purpose`` is "acting" or "learning". The tensors in ``fixed`` keep their memory address between calls.
+        ``purpose`` is "acting" or "learning". ``Executor.run`` describes the other arguments.
         """
         tensors = (*inputs, *fixed.values())
         key = (function, *[None if tensor is None else tensor.shape for tensor in tensors])

@@ -27,9 +27,8 @@ class NodeGossipLink:
         self._log = log
         self._updates = updates
         self._report = updates.report
-        self._reported = (
-            messages.ProcessProgress()
-        )  # cached, because computing it at every step slows fast environments
+        # The progress is cached, because computing it at every step slows fast environments.
+        self._reported = messages.ProcessProgress()
 
     @property
     def view(self) -> ClusterView:

@@ -370,7 +370,8 @@ class Evaluator:
     def _judge(self, path: Path, score: Mapping[str, Any], history: EvaluationHistory) -> str:
         """Keeps the model in ``path`` if it is the best one, updates ``history``, and returns a phrase for the log.
 
-        A best model from another environment or hand-written controller is replaced without a comparison.
+        If the environment or the hand-written controller has changed, the old best model is replaced without a
+        comparison of their scores.
         """
         measure = self._run.measure
         if not is_measured(score["outcomes"], measure):

@@ -128,7 +128,7 @@ class MetricsAggregator:
         return now - self._started
 
     def state(self, now: float) -> dict[str, Any]:
-        """Returns JSON for a checkpoint: training time, recent episodes, and each stopping metric's worst value."""
+        """Returns JSON for a checkpoint: training time, recent episodes, and each target metric's worst value."""
         return {
             "time_s": round(self._before_s + self.elapsed_s(now), 3),
             "episodes": [list(episode) for episode in self._episodes],
@@ -154,21 +154,19 @@ class MetricsAggregator:
         self._worst.clear()
 
     def skip(self, env_steps: int) -> None:
-        """Forgets the recent episodes if a loaded model is further from the old one than their total length.
+        """Forgets the recent episodes if loading a model has skipped more ``env_steps`` than their total length.
 
-        ``env_steps`` is the difference between the two models' step counts. After a restart of all nodes, most load a
-        peer's slightly newer model. Short jobs could never reach a target return if each such load emptied their window
-        of episodes.
+        ``env_steps`` is negative if the loaded model is older. After a restart of all nodes, most load a peer's
+        slightly newer model. Short jobs could never reach a target if each such load emptied their window of episodes.
         """
         if abs(env_steps) > sum(episode.length for episode in self._episodes):
             self.forget_episodes()
 
     def episodes(self, ended: Iterable[Episode], in_order: Iterable[Episode]) -> None:
-        """Records the episodes that have just ``ended``, and those that ``EpisodeReorderBuffer`` has released
-        ``in_order``.
+        """Records each episode twice: when it has ``ended``, and when ``EpisodeReorderBuffer`` releases it.
 
-        The ``ended`` episodes feed this node's metrics. Those ``in_order`` are sorted by start time, and feed the
-        callbacks and the check whether the run has reached its target, such as a target return.
+        The ``ended`` episodes feed this node's metrics. The released ones, ``in_order``, are sorted by start time. They
+        feed the callbacks, and decide whether the run has reached its target.
         """
         for episode in ended:
             self._episodes.append(self._summary_of(episode))
@@ -273,7 +271,7 @@ class MetricsAggregator:
     def row(self, now: float, open_env_steps: int = 0) -> Row:
         """Returns the metrics since the last call, by TensorBoard tag, and starts a new interval.
 
-        The row also counts ``open_env_steps``, the steps of the unfinished rollout. That number is an estimate, so the
+        The row also counts ``open_env_steps``, which no update has consumed yet. That number is an estimate, so the
         row's env_steps are clamped to never decrease.
         """
         elapsed_s = max(now - self._last_row_at, 1e-9)

@@ -86,8 +86,7 @@ def open_log(
 ) -> ExperienceLog:
     """Returns the empty experience log of a node.
 
-    ``slots`` is the node's number of environments times the agents in each. ``config`` has the whole run's
-    ``num_envs``.
+    The node has ``slots`` slots, one per environment and agent. ``config`` has the whole run's ``num_envs``.
 
     If the run saves its transitions, the log writes into the directory ``node``. The caller must then close the log's
     ``writer``.

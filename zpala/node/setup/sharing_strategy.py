@@ -23,8 +23,7 @@ LOGGED_OBSERVATION_BYTES = 16_000
 class SharingStrategyChoice(NamedTuple):
     """The chosen experience-sharing strategy (own rollouts, shared batch or shared replay), and the reason for it.
 
-    ``is_fallback`` means that the settings ask for sharing transitions, but the algorithm or the batch size prevents
-    it.
+    ``is_fallback`` means that the settings ask to share transitions, but the algorithm or the batch size prevents it.
     """
 
     strategy: type[OwnRollouts | SharedBatch | SharedReplay]

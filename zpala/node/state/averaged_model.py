@@ -69,7 +69,10 @@ class NodeAveragedModel:
             self._state.load(vectors)
 
     def _checked(self, attributes: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
-        """Returns a peer's ``attributes`` (see ``Algorithm.keep``), or raises ValueError if a counter is too large."""
+        """Returns a peer's untrusted ``attributes`` (see ``Algorithm.keep``).
+
+        It raises ValueError if a counter among them is out of range.
+        """
         for name, own in self._state.algorithm.run_state.state().items():
             if name in attributes and own.dtype == torch.int64 and not own.shape:
                 value = attributes[name]

@@ -56,7 +56,10 @@ class ReplayCheckpointer:
         return {name: tensor.numpy() for name, tensor in state.items()}
 
     def written(self, began: float, now: float) -> None:
-        """Schedules the replay buffer's next save: the longer writing this checkpoint took, the later."""
+        """Schedules the replay buffer's next save, so that writing it takes at most ``TIME_SHARE`` of the time.
+
+        A checkpoint that took less than ``QUICK_S`` doesn't delay the next save.
+        """
         duration = now - began
         self._due_at = now if duration < QUICK_S else now + duration / TIME_SHARE
 

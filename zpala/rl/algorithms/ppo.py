@@ -212,7 +212,7 @@ class PPO(PolicyGradient):
         return Statistics(finite, {**means, "explained_variance": explained, "minibatches": float(num_minibatches)})
 
     def _gae_returns(self, batch: ReturnInputs, fixed: Fixed) -> tuple[Tensor, Tensor]:
-        """Returns GAE's value targets f32[T, N], and their explained variance by the old values in ``fixed``."""
+        """Returns GAE's value targets f32[T, N], and the explained variance of the old values in ``fixed``."""
         old_values = fixed[VALUES]
         returns = lambda_returns(
             batch.rewards,

@@ -3,10 +3,8 @@
 With small networks, the CPU needs longer to launch hundreds of kernels than the device needs to
 run them. So a function is recorded once for each shape of its inputs:
 
-1. It runs ``WARM_UP_RUNS`` times on the stream that will record it. These runs act and learn as
-usual.
-2. It is recorded, which computes nothing. If that fails, the reason is logged, and the function
-runs eagerly from then on.
+1. It runs ``WARM_UP_RUNS`` times on the stream that will record it. These runs act and learn as usual.
+2. It is recorded, which computes nothing. If that fails, the reason is logged, and it runs eagerly from then on.
 3. Later calls copy their inputs into the graph's buffers, and replay the graph.
 
 All graphs share their memory, so a result is valid only until the next replay. The source is

@@ -97,8 +97,7 @@ class ReplayBuffer(ABC):
         # Whether the environment's next step belongs to another episode.
         self._ended = np.full(cells, False)
         self._valid = np.full(cells, False)
-        # The serial number of the environment's next step (see ``Transitions.indices``), or -1 if there is
-        # none yet.
+        # The serial number of the environment's next step (see ``Transitions.indices``), or -1 if there is none yet.
         self._following = np.full(cells, -1, dtype=np.int64)
         # The rows [oldest, newest) are stored. Row r is at the index r % rows.
         self._oldest = 0
