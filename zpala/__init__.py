@@ -30,7 +30,7 @@ if typing.TYPE_CHECKING:
         SecurityError,
         UnsupportedEnvironment,
     )
-    from zpala.results.comparison import Comparison
+    from zpala.results.controller_comparison import Comparison
     from zpala.results.evaluate import Evaluation, Score
     from zpala.results.policy import Policy
     from zpala.rl.algorithms.a2c import A2C, A2CSettings
@@ -130,7 +130,7 @@ _NAMES_BY_MODULE = {
         "SecurityError",
         "UnsupportedEnvironment",
     ],
-    "zpala.results.comparison": ["Comparison"],
+    "zpala.results.controller_comparison": ["Comparison"],
     "zpala.results.evaluate": ["Evaluation", "Score"],
     "zpala.results.policy": ["Policy"],
     "zpala.rl.algorithms.a2c": ["A2C", "A2CSettings"],

@@ -14,12 +14,12 @@ from numpy.typing import ArrayLike, NDArray
 from zpala.callback import Callback
 from zpala.cluster.launch import choose_nodes, launch
 from zpala.cluster.plan import RemoteOptions
-from zpala.config.options import OPTIONS
+from zpala.config.cli_options import OPTIONS
 from zpala.config.precedence import load_config
 from zpala.config.python_values import as_settings, to_builtin_types
 from zpala.config.validation import hint_for_option
 from zpala.errors import ConfigError, Error, ExitCode, describe_status
-from zpala.node.setup.resume import resumed_launch
+from zpala.node.setup.run_choice import resumed_launch
 from zpala.results.episode_plot import draw_episode
 from zpala.results.evaluate import Evaluation, EvaluationOptions, evaluate_runs
 from zpala.results.plot import plot_runs

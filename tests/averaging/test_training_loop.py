@@ -23,7 +23,7 @@ from tests.end_to_end.processes import ZPALA, Processes
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.averaging.flat_model import FlatModel
-from zpala.averaging.optimizer_state import OptimizerStateCopier
+from zpala.averaging.optimizer_state_transfer import OptimizerStateCopier
 from zpala.averaging.training_loop import TrainingLoopModel
 from zpala.errors import NetworkError
 

@@ -30,7 +30,7 @@ from tests.benchmarks.results import RESULTS, Result, markdown_table, read_resul
 from tests.benchmarks.same_run import COLOURS
 from tests.end_to_end.processes import ZPALA
 from zpala.errors import FINISHED_CODES
-from zpala.node.setup.resume import has_finished
+from zpala.node.setup.run_choice import has_finished
 from zpala.runs.metrics_log import read_rows
 
 DATA = RESULTS / "papers.jsonl"

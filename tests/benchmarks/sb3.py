@@ -7,14 +7,14 @@ from typing import Any
 from tests.benchmarks.sb3_learner import Recipe
 from zpala.config.sections import Config
 from zpala.environments.adapters.atari_arguments import AtariArguments, atari_arguments
-from zpala.environments.registry import AtariGame, resolve
+from zpala.environments.name_resolution import AtariGame, resolve
 from zpala.errors import ConfigError
 from zpala.rl.algorithms.dqn import DQNSettings
 from zpala.rl.algorithms.ppo import PPOSettings
 from zpala.rl.algorithms.sac import SACSettings
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.learning.off_policy import ReplaySettings
-from zpala.rl.learning.policy_gradient import PolicyGradientSettings
+from zpala.rl.learning.policy_gradient_base import PolicyGradientSettings
 
 
 def translate(config: Config) -> Recipe:

@@ -56,7 +56,7 @@ def slow(id: str, step_s: float = 0.0) -> gymnasium.Env[Any, Any]:
 
     ``id`` must be in Gymnasium's registry, or come from an entry point of its package.
     """
-    from zpala.environments.registry import resolve
+    from zpala.environments.name_resolution import resolve
 
     resolve(id)  # lets the package register it
     environment = gymnasium.make(id)

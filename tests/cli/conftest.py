@@ -17,7 +17,8 @@ from zpala.node import start
 def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
     """Calls the command in this process; returns exit status, stdout and stderr."""
     monkeypatch.delenv("ZPALA_PEERS", raising=False)
-    monkeypatch.setattr("zpala.system.waiting.FIRST_NOTICE_S", 600.0)  # A busy machine must not add lines to stderr.
+    # A busy machine must not add lines to stderr.
+    monkeypatch.setattr("zpala.system.wait_notices.FIRST_NOTICE_S", 600.0)
 
     def call(*arguments: str) -> tuple[int, str, str]:
         monkeypatch.setattr(sys, "argv", ["zpala", *arguments])

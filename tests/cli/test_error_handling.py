@@ -14,7 +14,7 @@ from tests.cases import slow_except
 from tests.cli.helpers import Run
 from zpala.cli.error_handling import ErrorReportingCommand
 from zpala.errors import ExitCode
-from zpala.rl.registry import ALGORITHMS
+from zpala.rl.algorithm_lookup import ALGORITHMS
 
 MINE = """from zpala import A2C, NStepQ
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import fake_node
-from tests.node.test_resume import launch_command, start_run
+from tests.node.test_run_choice import launch_command, start_run
 from tests.runs.test_manifest import untrained
 from tests.waiting import LIMIT_S
 from zpala.cluster import action_executor, local_backend, reconciler, restart_policy, timeouts

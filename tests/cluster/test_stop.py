@@ -16,13 +16,13 @@ import zpala
 from tests.cluster.test_status import HOST, other_program, training, write_facts
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S, wait_until
-from zpala.cluster import direct_query_backend as backend
+from zpala.cluster import status_query_backend as backend
 from zpala.cluster import stop as tool
 from zpala.cluster.reconciler import ProcessStage, SignalNode
 from zpala.errors import NetworkError
 from zpala.gossip.hosts import Host
 from zpala.transport import dns
-from zpala.transport.discovery import read_hosts
+from zpala.transport.peers_option import read_hosts
 from zpala.transport.status_client import StatusReply, probe
 
 

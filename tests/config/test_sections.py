@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from tests.config.helpers import error_of, write
-from zpala.config.options import parse_assignment
+from zpala.config.cli_options import parse_assignment
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config, fields
 from zpala.errors import ConfigError
+from zpala.rl.algorithm_lookup import ALGORITHMS
 from zpala.rl.algorithms.a2c import A2CSettings
 from zpala.rl.algorithms.sac import SACSettings
 from zpala.rl.learning.hyperparameters import Schedule, check_functions, value_at, warn_of_rising_functions
-from zpala.rl.registry import ALGORITHMS
 
 
 def test_a_configuration_can_be_built_in_python() -> None:

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.config.helpers import error_of, values, write
-from zpala.config.options import parse_argument
+from zpala.config.cli_options import parse_argument
 from zpala.config.precedence import load_config
 from zpala.config.toml_files import key_lines, preset_names, toml_source
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.config.helpers import error_of, write
-from zpala.config.options import parse_assignment
+from zpala.config.cli_options import parse_assignment
 from zpala.config.sb3_cleanrl_names import COUNTERPARTS
 from zpala.config.validation import hint_for_option
 

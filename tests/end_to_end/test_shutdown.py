@@ -32,7 +32,7 @@ from zpala.cluster.stop import stop
 from zpala.errors import ExitCode, RunDirectoryError
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
-from zpala.transport.discovery import read_hosts
+from zpala.transport.peers_option import read_hosts
 
 HERE = Path(__file__).parent
 LONG = ("--total-env-steps", "2_000_000")  # Only the event ends it, but a process that is left behind ends, too.

@@ -22,9 +22,9 @@ from numpy.typing import NDArray
 from pettingzoo import ParallelEnv
 
 from zpala.environments.adapters.instance_identity import Instance
-from zpala.environments.stepping.actor import ActiveEnvCall, ActorRuntime, ActorThread
+from zpala.environments.stepping.actor_threads import ActiveEnvCall, ActorRuntime, ActorThread
 from zpala.environments.stepping.crashes import Crash
-from zpala.environments.stepping.runner import EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
+from zpala.environments.stepping.env_runner import EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
 from zpala.environments.stepping.timeouts import EnvCallKind, EnvCallTimeouts
 from zpala.rl.rollout import StepOutputs
 

@@ -16,7 +16,7 @@ import pytest
 from tests.environments import simulation
 from tests.environments.simulation import ACTIONS, Fault, Point, Step, World
 from zpala.environments.adapters.instance_identity import numbered_instances
-from zpala.environments.registry import resolve
+from zpala.environments.name_resolution import resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions

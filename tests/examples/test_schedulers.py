@@ -21,8 +21,8 @@ from tests.faults.namespaces import Host, run
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
-from zpala.transport.discovery import read_hosts
 from zpala.transport.keys import secret_keys
+from zpala.transport.peers_option import read_hosts
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from zpala.experience.progress import ProgressCounters
+from zpala.experience.progress_counters import ProgressCounters
 from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.pending_steps import ALL_SLOTS, ConsumerOffsets, EncodedTransition
 from zpala.experience.strategies.shared_batch import POLICY_AGE_MAX, SharedBatch

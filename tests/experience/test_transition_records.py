@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from tests.node.test_collectors import Idle
 from zpala.environments.spaces.storage_format import spec_of
 from zpala.experience.log import ExperienceLog
-from zpala.experience.progress import ProgressCounters
+from zpala.experience.progress_counters import ProgressCounters
 from zpala.experience.replay import LogReplayBuffer
 from zpala.experience.strategies.pending_steps import ALL_SLOTS
 from zpala.experience.strategies.shared_batch import SharedBatch

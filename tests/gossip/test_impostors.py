@@ -12,7 +12,7 @@ from zpala.gossip.events import SendRequest, Terminate, WriteLogLine
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import Heartbeat, Reject, StateRequest, Stop, UpMessage, Welcome
 from zpala.gossip.protocol import Protocol
-from zpala.gossip.sessions import INCARNATION_MAX, WARNINGS_MAX
+from zpala.gossip.session_handshake import INCARNATION_MAX, WARNINGS_MAX
 
 KEYS = [f"{rank:x}" * 64 for rank in range(1, 4)]
 HOSTS = parse_hosts("\n".join(f"n{rank} 10.0.0.{rank + 1}:5000 {key}" for rank, key in enumerate(KEYS)), "hosts.txt")

@@ -57,7 +57,7 @@ from zpala.gossip.protocol_arguments import (
     StopConditions,
     TransferBuffers,
 )
-from zpala.gossip.sessions import WARNINGS_MAX
+from zpala.gossip.session_handshake import WARNINGS_MAX
 from zpala.gossip.settings import GossipSettings
 
 CONFIG_FINGERPRINT = {"seed": "1"}

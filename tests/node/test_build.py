@@ -23,10 +23,10 @@ from zpala.node.setup.experience_log import open_log
 from zpala.node.setup.preflight import check_environment
 from zpala.node.state.averaged_model import NodeAveragedModel
 from zpala.node.state.training_state import TrainingState
+from zpala.rl.algorithm_lookup import ALGORITHMS
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.cuda_graphs import GraphExecutor
 from zpala.rl.learning.off_policy import OffPolicy
-from zpala.rl.registry import ALGORITHMS
 from zpala.rl.rollout import Rollout
 from zpala.runs.directory import ResumeMode
 from zpala.transport.topology_files import load_topology

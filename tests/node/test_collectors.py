@@ -37,7 +37,7 @@ from zpala.rl.action_spaces import Discrete
 from zpala.rl.algorithms.dqn import DQN
 from zpala.rl.algorithms.ppo import PPO
 from zpala.rl.learning.algorithm import Algorithm, Statistics
-from zpala.rl.learning.policy_gradient import LOG_PROBABILITIES, VALUES
+from zpala.rl.learning.policy_gradient_base import LOG_PROBABILITIES, VALUES
 from zpala.rl.learning.replay_buffer import FrameReplayBuffer
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec

@@ -13,7 +13,7 @@ from zpala.gossip.events import ClusterView
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import EndReason
 from zpala.node.reporting.console import Console
-from zpala.node.shutdown import log_error
+from zpala.node.signals_and_exit import log_error
 from zpala.system.global_state import preserve_global_state
 
 LOG = logging.getLogger("zpala.somewhere")

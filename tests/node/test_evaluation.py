@@ -277,8 +277,8 @@ def test_one_that_fails_or_hangs_costs_a_warning(
 def test_one_that_makes_progress_has_no_time_limit_and_the_wait_is_explained(
     make: Make, model: Model, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zpala.system.waiting.FIRST_NOTICE_S", 0.0)
-    monkeypatch.setattr("zpala.system.waiting.NOTICE_INTERVAL_S", 1.0)
+    monkeypatch.setattr("zpala.system.wait_notices.FIRST_NOTICE_S", 0.0)
+    monkeypatch.setattr("zpala.system.wait_notices.NOTICE_INTERVAL_S", 1.0)
     caplog.set_level(logging.INFO, "zpala")
     model.value = -3.0
     assert evaluate(make(limit_s=5.0), 100) == -3.0

@@ -10,7 +10,7 @@ import pytest
 
 from zpala.config.score_metrics import ScoreMetric
 from zpala.environments.stepping.episodes import Episode
-from zpala.experience.progress import ProgressCounters
+from zpala.experience.progress_counters import ProgressCounters
 from zpala.gossip.events import ClusterView
 from zpala.gossip.messages import EpisodeMeans
 from zpala.node.reporting.metrics import MetricsAggregator, Row, gossip_row

@@ -16,12 +16,12 @@ from typing import Any, Literal, get_args, get_origin
 from typer.main import get_command
 
 from zpala.cli.commands import app
-from zpala.config.options import OPTIONS
+from zpala.config.cli_options import OPTIONS
 from zpala.config.sb3_cleanrl_names import COUNTERPARTS
 from zpala.config.sections import SECTIONS, fields
 from zpala.errors import ExitCode
 from zpala.gossip.phases import TRANSITIONS
-from zpala.rl.registry import ALGORITHMS
+from zpala.rl.algorithm_lookup import ALGORITHMS
 
 DOCS = Path(__file__).resolve().parents[2] / "examples" / "docs"
 MARK = "<!-- The rest is generated: python -m tests.pages.reference -->"

@@ -14,7 +14,7 @@ from tests.results.test_evaluate import save
 from tests.results.weights import varying_parameters
 from zpala.config.precedence import load_config
 from zpala.errors import UnsupportedEnvironment
-from zpala.results.export import export
+from zpala.results.onnx_export import export
 from zpala.results.video import record_video
 
 

@@ -7,8 +7,8 @@ from numpy.typing import NDArray
 
 from tests.results.test_evaluate import spec_of
 from zpala.config.sections import Config
+from zpala.rl.algorithm_lookup import find_algorithm
 from zpala.rl.models.networks import build_network
-from zpala.rl.registry import find_algorithm
 
 
 def varying_parameters(config: Config) -> dict[str, NDArray[np.float32]]:

@@ -14,7 +14,7 @@ from tests.rl.rollouts import (
     optimizer_of,
 )
 from zpala.rl.learning.algorithm import Context
-from zpala.rl.learning.policy_gradient import PolicyGradient
+from zpala.rl.learning.policy_gradient_base import PolicyGradient
 from zpala.rl.models.flat_parameters import FlatParameters
 
 

@@ -20,10 +20,10 @@ from tests.sim.cluster import VirtualCluster
 from tests.sim.learner import Learner
 from tests.sim.node import SimulatedNode
 from zpala.config.precedence import load_config
+from zpala.rl.algorithm_lookup import ALGORITHMS, build_algorithm
 from zpala.rl.learning.algorithm import Algorithm, Context, learn_from
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
-from zpala.rl.registry import ALGORITHMS, build_algorithm
 
 NODES, STEPS, ENVS, UPDATES = 3, 16, 8, 10
 ROUNDING = 2e-5  # of sums of hundreds of float32 deltas

@@ -26,12 +26,12 @@ from tests.rl.rollouts import (
 )
 from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
 from zpala.rl.action_spaces import MultiDiscrete
+from zpala.rl.algorithm_lookup import ALGORITHMS, build_algorithm
 from zpala.rl.learning.algorithm import Algorithm, Context, learn_from
 from zpala.rl.learning.exploration import epsilon_greedy_actions
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic
 from zpala.rl.observation_layout import unpack
-from zpala.rl.registry import ALGORITHMS, build_algorithm
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
 

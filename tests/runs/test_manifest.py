@@ -25,7 +25,7 @@ from zpala.errors import ConfigError, RunDirectoryError
 from zpala.node.callbacks import find_callback
 from zpala.node.setup.build import check_parts
 from zpala.node.setup.experience_log import read_earlier_runs
-from zpala.node.setup.resume import Invocation, choose_run
+from zpala.node.setup.run_choice import Invocation, choose_run
 from zpala.node.state.init_from import weights
 from zpala.results.curves import read_runs
 from zpala.runs.checkpoints import EVALUATION, CheckpointContent, CheckpointFolder, best_checkpoint

@@ -35,7 +35,7 @@ from zpala.gossip.topology import Topology
 from zpala.node.setup.rendezvous_client import POLL_S, RendezvousClient, RunIsFinished
 from zpala.runs.rendezvous import BEAT_S, RendezvousEntry
 from zpala.transport.links import REDIAL_MAX_S, REDIAL_S
-from zpala.transport.proxy import CachedStatus, Proxy
+from zpala.transport.proxy_thread import CachedStatus, Proxy
 
 if TYPE_CHECKING:
     from tests.sim.rendezvous import Job, World

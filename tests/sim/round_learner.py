@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tests.sim.learner import Learner
 from tests.sim.step_ledger import RECORD
-from zpala.experience.progress import ProgressCounters
+from zpala.experience.progress_counters import ProgressCounters
 from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.pending_steps import Batch, EncodedTransition
 from zpala.experience.strategies.shared_batch import SharedBatch

@@ -19,7 +19,7 @@ import warnings
 from pathlib import Path
 
 import zpala
-from zpala.config.options import parse_argument, parse_assignment
+from zpala.config.cli_options import parse_argument, parse_assignment
 from zpala.config.precedence import load_config
 from zpala.diagnostics.environment_check import examine
 

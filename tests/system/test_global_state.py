@@ -23,9 +23,9 @@ from zpala.environments.adapters.create import create_simulator
 from zpala.environments.adapters.instance_identity import Instance
 from zpala.environments.settings import EnvironmentConfig
 from zpala.rl.action_spaces import Box
+from zpala.rl.algorithm_lookup import ALGORITHMS, build_algorithm
 from zpala.rl.learning.algorithm import Context, learn_from
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.registry import ALGORITHMS, build_algorithm
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
 from zpala.system import global_state

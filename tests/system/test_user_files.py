@@ -14,9 +14,9 @@ import pytest
 from tests.waiting import LIMIT_S
 from zpala.errors import ConfigError
 from zpala.system.user_code.file_importer import forget_edited_files, import_file
-from zpala.transport.discovery import read_hosts
 from zpala.transport.hosts_watcher import HostsWatcher
 from zpala.transport.keys import new_key, read_key
+from zpala.transport.peers_option import read_hosts
 from zpala.transport.topology_files import load_topology
 
 

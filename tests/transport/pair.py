@@ -29,7 +29,7 @@ from zpala.gossip.snapshots import Vector
 from zpala.system.threads import ThreadSupervisor
 from zpala.transport import sockets
 from zpala.transport.keys import SecretKey
-from zpala.transport.proxy import Proxy
+from zpala.transport.proxy_thread import Proxy
 from zpala.transport.rank_claim import RankClaim
 from zpala.transport.topology_files import load_topology
 

@@ -11,8 +11,8 @@ from unittest.mock import Mock
 import pytest
 
 from zpala.gossip.hosts import parse_hosts
-from zpala.transport.discovery import BYTES_MAX
 from zpala.transport.hosts_watcher import HostsWatcher, UpdatedHosts
+from zpala.transport.peers_option import BYTES_MAX
 from zpala.transport.topology_files import load_topology
 
 TWO = "n0 10.0.0.1:5000\nn1 10.0.0.2:5000\n"

@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from queue import Empty
 
-from zpala.averaging.model import AveragedModel
+from zpala.averaging.model_interface import AveragedModel
 from zpala.averaging.transfer_buffers import TransferBufferCopier
 from zpala.averaging.transport_threads import ProcessHooks, TransportThreads
 from zpala.errors import Error, Interrupted, NetworkError

@@ -18,9 +18,9 @@ from torch.optim import Optimizer
 
 from zpala.averaging.connection import GossipConnection
 from zpala.averaging.flat_model import FlatModel
-from zpala.averaging.optimizer_state import OptimizerStateCopier
+from zpala.averaging.optimizer_state_transfer import OptimizerStateCopier
 from zpala.averaging.same_seed_check import SameSeedCheck
-from zpala.averaging.slurm_tasks import step_hosts
+from zpala.averaging.slurm_hosts import step_hosts
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.errors import ConfigError, Error
 from zpala.gossip.codec import shortened
@@ -31,8 +31,8 @@ from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopCond
 from zpala.gossip.settings import GossipSettings
 from zpala.system.paths import user_path
 from zpala.system.threads import ThreadSupervisor
-from zpala.transport.discovery import SLURM, read_hosts
 from zpala.transport.keys import secret_keys
+from zpala.transport.peers_option import SLURM, read_hosts
 from zpala.transport.rank_claim import RankClaim, claim_rank
 from zpala.transport.topology_files import load_topology
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from zpala.averaging.model import AveragedModel
+from zpala.averaging.model_interface import AveragedModel
 from zpala.gossip.events import ApplyAveragingDelta, LoadPeerState
 from zpala.gossip.protocol_arguments import BUFFERS_MIN, TransferBuffers
 

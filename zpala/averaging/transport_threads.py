@@ -12,7 +12,7 @@ from zpala.gossip.protocol import Protocol
 from zpala.gossip.protocol_arguments import ClusterSpec
 from zpala.system.threads import BackgroundThread, ThreadSupervisor
 from zpala.transport.hosts_watcher import POLL_INTERVAL_S, HostsWatcher
-from zpala.transport.proxy import Proxy
+from zpala.transport.proxy_thread import Proxy
 from zpala.transport.rank_claim import RankClaim
 from zpala.transport.sockets import DEAD_LINK_S
 

@@ -12,7 +12,7 @@ from typing import Annotated, Any, NoReturn
 
 import typer
 
-from zpala.cli import checks, cluster, keys, results, training
+from zpala.cli import checks, keys, results, status_and_stop, training
 from zpala.cli.error_handling import CommandGroup, ErrorReportingCommand
 from zpala.errors import ExitCode
 from zpala.system.stdio import print_result
@@ -66,14 +66,14 @@ app = _group(
     OVERVIEW,
     {
         "node": training.node,
-        "status": cluster.status,
-        "stop": cluster.stop,
+        "status": status_and_stop.status,
+        "stop": status_and_stop.stop,
         "launch": training.launch,
         "eval": results.evaluate,
         "plot": results.plot,
         "video": results.video,
         "export": results.export,
-        "dashboard": cluster.dashboard,
+        "dashboard": status_and_stop.dashboard,
         "bench": checks.bench,
     },
 )

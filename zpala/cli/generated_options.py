@@ -9,7 +9,7 @@ from typing import Annotated, Any, get_origin
 
 import typer
 
-from zpala.config.options import OPTIONS, TABLES, Option, parse_argument, parse_assignment, parse_option
+from zpala.config.cli_options import OPTIONS, TABLES, Option, parse_argument, parse_assignment, parse_option
 from zpala.config.sections import fields
 
 Assignments = Annotated[

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from zpala.cli.parameters import Json, Trust, path_argument, path_option
-from zpala.config.options import parse_argument, parse_value
+from zpala.config.cli_options import parse_argument, parse_value
 from zpala.errors import ConfigError
 from zpala.system.stdio import print_result
 from zpala.system.tables_and_progress import progress
@@ -226,7 +226,7 @@ def export(
 ) -> None:
     """Write the trained policy as an ONNX file. It needs neither zpala nor PyTorch."""
     with progress("exporting the policy"):
-        from zpala.results.export import export as export_policy
+        from zpala.results.onnx_export import export as export_policy
         from zpala.runs.checkpoints import result_path
 
         summary = export_policy(run, out or result_path(run, "policy.onnx"), checkpoint, trust=trust)

@@ -192,7 +192,7 @@ def launch(
         from zpala.cluster.launch import choose_nodes, launch_seeds
         from zpala.cluster.launch import launch as launch_nodes
         from zpala.cluster.plan import RemoteOptions
-        from zpala.node.setup.resume import resumed_launch
+        from zpala.node.setup.run_choice import resumed_launch
         from zpala.rl.learning.off_policy import ReplaySettings
     if resume:
         settings, default_nodes = resumed_launch(run_file, overrides, trust=trust)

@@ -40,7 +40,7 @@ from zpala.cluster.reconciler import (
     reconcile,
 )
 from zpala.cluster.remote.backend import SshBackend
-from zpala.cluster.slurm.backends import SlurmBackend
+from zpala.cluster.slurm.rendezvous_backends import SlurmBackend
 from zpala.cluster.status import advice_of
 from zpala.errors import ExitCode
 from zpala.gossip.hosts import labels_of

@@ -42,7 +42,7 @@ from zpala.runs.directory import directory_name
 from zpala.runs.metrics_log import EVAL, EVAL_RETURN
 from zpala.runs.rendezvous import facts_of
 from zpala.system.stdio import print_result
-from zpala.transport.discovery import read_hosts
+from zpala.transport.peers_option import read_hosts
 from zpala.transport.topology_files import load_topology, shipped_topologies
 
 HOST = "127.0.0.1"

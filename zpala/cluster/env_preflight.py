@@ -73,7 +73,7 @@ def preflight_here(
     from zpala.node.setup.experience_log import describe_earlier_runs, read_earlier_runs
     from zpala.node.setup.ignored_settings import better_option, describe_flattened_images
     from zpala.node.setup.preflight import check_environment
-    from zpala.node.setup.resume import earlier_manifest
+    from zpala.node.setup.run_choice import earlier_manifest
     from zpala.node.state.init_from import weights
     from zpala.node.state.restore import check_resumable
     from zpala.system.memory import free_bytes

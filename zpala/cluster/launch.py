@@ -38,7 +38,7 @@ from zpala.cluster.plan import (
 )
 from zpala.cluster.reconciler import DesiredState, Goal, ObservedNodeStatus
 from zpala.cluster.remote.connection import with_real_address
-from zpala.cluster.remote.shipping import data_files
+from zpala.cluster.remote.upload_bundle import data_files
 from zpala.cluster.slurm.commands import SlurmClient
 from zpala.cluster.slurm.submission import JobLimitReached, release_all, sbatch_options
 from zpala.cluster.slurm_launch import SlurmLaunch
@@ -48,7 +48,7 @@ from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ConfigError, Error, ExitCode, RunDirectoryError
 from zpala.gossip.hosts import Host, parse_hosts
 from zpala.node.setup.ignored_settings import advice_on_algorithm
-from zpala.node.setup.resume import Invocation, choose_run, has_finished
+from zpala.node.setup.run_choice import Invocation, choose_run, has_finished
 from zpala.node.start import check_wandb
 from zpala.runs import code_snapshot
 from zpala.runs.code_trust import note_as_trusted
@@ -69,7 +69,7 @@ from zpala.runs.rendezvous import facts_of, hosts_of, new_facts, written_by_owne
 from zpala.system.signals import exit_status_after, signal_name
 from zpala.system.stdio import own_stdout, print_result
 from zpala.system.tables_and_progress import progress
-from zpala.transport.discovery import read_hosts
+from zpala.transport.peers_option import read_hosts
 from zpala.transport.rank_claim import reserved_ports
 from zpala.transport.topology_files import load_topology
 
@@ -131,7 +131,7 @@ def launch(
         nodes: The number of nodes on this machine, or the machines that run one each.
         resume: True resumes the run in ``config.run.directory``, and additional nodes join it.
             False starts a new run. None resumes the last run with the same settings if it is
-            unfinished (see ``zpala.node.setup.resume``), and otherwise starts a new one.
+            unfinished (see ``zpala.node.setup.run_choice``), and otherwise starts a new one.
     """
     with ExitStack() as reservations:
         launcher = _Launcher(config, nodes, resume, verbose, reservations)

@@ -36,7 +36,7 @@ from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ExitCode
 from zpala.gossip.messages import EndReason
 from zpala.node.reporting.evaluation import describe_best
-from zpala.node.setup.resume import has_finished
+from zpala.node.setup.run_choice import has_finished
 from zpala.runs.checkpoints import checkpoint_paths
 from zpala.runs.directory import node_path
 from zpala.runs.log_file import LogLine
@@ -54,7 +54,7 @@ from zpala.runs.metrics_log import (
 from zpala.runs.process_status import ProcessStatus
 from zpala.system.stdio import discard_output, printable
 from zpala.system.tables_and_progress import console_for, in_notebook
-from zpala.system.waiting import FIRST_NOTICE_S, NOTICE_INTERVAL_S, NOTICE_PREFIX
+from zpala.system.wait_notices import FIRST_NOTICE_S, NOTICE_INTERVAL_S, NOTICE_PREFIX
 
 CONTROLLER_RETURNS = ("controller/return", "controller/eval/return")
 PLAIN_WIDTH = 120  # width of the summary in characters, without a terminal

@@ -25,8 +25,8 @@ from zpala.cluster.control_loop import ControlLoop
 from zpala.cluster.launch_display import LaunchProgressDisplay
 from zpala.cluster.plan import RemoteOptions, discard_plan, find_plan, new_plan
 from zpala.cluster.reconciler import DesiredState, Goal, ObservedNodeStatus, ProcessStage
-from zpala.cluster.slurm.backends import SlurmBackend, queue_of
 from zpala.cluster.slurm.commands import CLUSTER_FILE, FOLDER, RunJobCache, SlurmClient, job_file
+from zpala.cluster.slurm.rendezvous_backends import SlurmBackend, queue_of
 from zpala.cluster.slurm.script import (
     ANNOUNCEMENT,
     preparation_lines,
@@ -39,7 +39,7 @@ from zpala.cluster.slurm.submission import Submission, sbatch_options
 from zpala.cluster.ssh_launch import changed_settings, check_changes
 from zpala.cluster.timeouts import checkpoint_limit_s, stop_limit_s
 from zpala.errors import ConfigError, SlurmStateUnknown
-from zpala.node.setup.resume import Invocation
+from zpala.node.setup.run_choice import Invocation
 from zpala.runs.code_snapshot import protect, take_snapshot
 from zpala.runs.directory import (
     LAUNCH_FILE,

@@ -36,7 +36,7 @@ from zpala.cluster.timeouts import stop_limit_s
 from zpala.errors import ConfigError, Error, ExitCode, NetworkError, RunDirectoryError, list_names
 from zpala.experience.earlier_runs import step_files
 from zpala.gossip.hosts import Host
-from zpala.node.setup.resume import Invocation
+from zpala.node.setup.run_choice import Invocation
 from zpala.runs.checkpoints import portable_files
 from zpala.runs.directory import (
     LAUNCH_FILE,

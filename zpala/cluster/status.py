@@ -21,11 +21,11 @@ from rich.table import Table
 from rich.text import Text
 
 from zpala.cluster.action_executor import Backend, close_all, in_parallel, try_observe
-from zpala.cluster.direct_query_backend import DirectQueryBackend
 from zpala.cluster.plan import copy_error, find_plan, is_on_machines, load_plan
 from zpala.cluster.reconciler import DisplayState, ObservedNodeStatus
 from zpala.cluster.remote.backend import SshBackend
-from zpala.cluster.slurm.backends import RendezvousBackends
+from zpala.cluster.slurm.rendezvous_backends import RendezvousBackends
+from zpala.cluster.status_query_backend import DirectQueryBackend
 from zpala.errors import RunDirectoryError, describe_status
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.membership import WARM_UPDATES, Liveness
@@ -38,8 +38,8 @@ from zpala.runs.process_status import read_process_facts
 from zpala.runs.rendezvous import facts_of
 from zpala.system.stdio import own_stdout, print_result, printable
 from zpala.system.tables_and_progress import render_table
-from zpala.transport.discovery import read_hosts
 from zpala.transport.keys import SecretKey, read_key, secret_keys
+from zpala.transport.peers_option import read_hosts
 from zpala.transport.status_client import ANSWER_S, key_among
 
 WATCH_S = 2.0

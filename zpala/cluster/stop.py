@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from zpala.cluster.action_executor import TICK_S, ActionExecutor
-from zpala.cluster.direct_query_backend import NodeAbsent
 from zpala.cluster.reconciler import (
     DesiredState,
     DisplayState,
@@ -20,6 +19,7 @@ from zpala.cluster.reconciler import (
     reconcile,
 )
 from zpala.cluster.status import StatusPoller, advice_of
+from zpala.cluster.status_query_backend import NodeAbsent
 from zpala.cluster.timeouts import REPLAY_CHECKPOINT_S
 from zpala.environments.settings import EnvironmentConfig
 from zpala.errors import RunDirectoryError

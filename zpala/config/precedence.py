@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
 
-from zpala.config.options import TABLES, command_line_source
+from zpala.config.cli_options import TABLES, command_line_source
 from zpala.config.sections import Config, fields
-from zpala.config.source import SettingsSource
+from zpala.config.settings_source import SettingsSource
 from zpala.config.toml_files import file_source, preset_source
 from zpala.config.validation import check_source, explain_invalid_value
 from zpala.errors import ConfigError
@@ -91,7 +91,7 @@ def _is_plain_atari(sources: Sequence[SettingsSource]) -> bool:
     env_id = values.get("environment.id")
     if values.keys() & {"preset", "algorithm.name", "network.name"} or not isinstance(env_id, str):
         return False
-    from zpala.environments.registry import is_atari
+    from zpala.environments.name_resolution import is_atari
 
     return is_atari(env_id)
 
@@ -105,7 +105,7 @@ def _adapt_atari_preset(sources: Sequence[SettingsSource], algorithm: type[Algor
     preset = sources[-1]
     if not any(preset.values.get(key) for key in _ATARI_ONLY):
         return preset
-    from zpala.environments.registry import is_atari
+    from zpala.environments.name_resolution import is_atari
 
     chosen = ChainMap(*(dict(source.values) for source in sources))
     if is_atari(str(chosen["environment.id"])):
@@ -120,7 +120,7 @@ def _adapt_atari_preset(sources: Sequence[SettingsSource], algorithm: type[Algor
 
 def _choose_algorithm(sources: Sequence[SettingsSource]) -> tuple[str, type[Algorithm]]:
     """Returns the name and the class of the run's algorithm. A file path in the name is made absolute."""
-    from zpala.rl.registry import find_algorithm
+    from zpala.rl.algorithm_lookup import find_algorithm
 
     source = next(
         (source for source in sources if "algorithm.name" in source.values),
@@ -185,7 +185,7 @@ def _tuned_keys(source: SettingsSource) -> set[str]:
 
 def _is_subclass(algorithm: type[Algorithm], name: str) -> bool:
     """Returns whether ``algorithm`` is the algorithm called ``name``, or a subclass of it."""
-    from zpala.rl.registry import find_algorithm
+    from zpala.rl.algorithm_lookup import find_algorithm
 
     reference = CodeReference.parse(name)
     if reference.is_stored:  # Each stored copy is a distinct class, so compare the names.

@@ -13,9 +13,9 @@ import numpy as np
 import torch
 
 from zpala.callback import Callback
-from zpala.config.options import TABLES, table_of
+from zpala.config.cli_options import TABLES, table_of
 from zpala.errors import ConfigError
-from zpala.rl.registry import ALGORITHMS
+from zpala.rl.algorithm_lookup import ALGORITHMS
 from zpala.system.user_code.file_importer import script_attribute
 from zpala.system.user_code.pickled_objects import names_of
 

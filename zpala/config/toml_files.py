@@ -11,7 +11,7 @@ from typing import Any
 
 import tomli_w
 
-from zpala.config.source import SettingsSource
+from zpala.config.settings_source import SettingsSource
 from zpala.errors import ConfigError, suggest_names
 from zpala.system.paths import decode_text
 

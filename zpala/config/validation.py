@@ -11,10 +11,10 @@ from collections.abc import Collection, Mapping, Sequence
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from zpala.config.options import table_of
+from zpala.config.cli_options import table_of
 from zpala.config.sb3_cleanrl_names import COUNTERPARTS, translation
 from zpala.config.sections import SECTIONS, fields
-from zpala.config.source import SettingsSource
+from zpala.config.settings_source import SettingsSource
 from zpala.config.toml_files import toml_document
 from zpala.errors import ConfigError, suggest_names
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
@@ -79,7 +79,7 @@ def _settings_named(name: str, settings: Collection[str]) -> str:
 
 
 def _algorithms() -> dict[str, type[AlgorithmSettings]]:
-    from zpala.rl.registry import ALGORITHMS
+    from zpala.rl.algorithm_lookup import ALGORITHMS
 
     return {name: algorithm.Settings for name, algorithm in ALGORITHMS.items()}
 

@@ -23,7 +23,7 @@ from zpala.runs.directory import process_facts
 from zpala.system.cgroups import available_cores, cpu_name
 from zpala.system.memory import used_bytes
 from zpala.system.stdio import print_result
-from zpala.system.waiting import waiting_for
+from zpala.system.wait_notices import waiting_for
 from zpala.transport.rank_claim import reserved_ports
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class NodeSpeed:
 def bench(config: Config, *, as_json: bool = False) -> int:
     """Trains one node briefly, prints its speed and its bottleneck, and returns the exit status."""
     from zpala.node.node import StopTraining, run_node  # Only this function needs PyTorch.
-    from zpala.node.setup.preparation import InitialPeers
+    from zpala.node.setup.node_setup import InitialPeers
 
     facts = machine()  # This comes first, because the measurement increases the load.
     stopwatch = SpeedMeter()

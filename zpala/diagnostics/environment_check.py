@@ -24,9 +24,9 @@ from zpala.config.sections import Config
 from zpala.diagnostics.environment_report import EnvironmentReport
 from zpala.environments.adapters.base import MASK_METHOD, EnvAdapter, SingleEnvAdapter, mask_of
 from zpala.environments.adapters.create import has_step_limit, is_vector
-from zpala.environments.registry import resolve
+from zpala.environments.name_resolution import resolve
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.stepping.actor import ActorThread
+from zpala.environments.stepping.actor_threads import ActorThread
 from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.environments.stepping.preflight import (

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from zpala.environments.registry import OLD_GYM
+from zpala.environments.name_resolution import OLD_GYM
 from zpala.errors import UnsupportedEnvironment
 
 REWARD_MAX = float(np.finfo(np.float32).max)

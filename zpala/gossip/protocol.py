@@ -1,6 +1,6 @@
 """The entry point of the protocol: every call takes an event and the time, and returns actions.
 
-The protocol has no sockets, threads or clock, so it is deterministic. ``transport/proxy.py`` runs it with real
+The protocol has no sockets, threads or clock, so it is deterministic. ``transport/proxy_thread.py`` runs it with real
 sockets and time, and ``tests/sim`` with simulated ones. This module dispatches each event to the component that
 handles it, and then lets all components react to the changes. The components share one ``LocalNodeState``.
 
@@ -43,7 +43,7 @@ from zpala.gossip.overlay_repair import OverlayRepair
 from zpala.gossip.partners import PartnerSelector
 from zpala.gossip.phases import ENDED, EXITING, FINAL, LEARNING, Phase, PhaseTrigger
 from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions, TransferBuffers
-from zpala.gossip.sessions import Sessions
+from zpala.gossip.session_handshake import Sessions
 from zpala.gossip.shutdown import Shutdown
 from zpala.gossip.snapshots import BufferPool, ShadowParameters
 from zpala.gossip.startup import Startup

@@ -42,10 +42,10 @@ from zpala.node.setup.experience_log import (
     read_earlier_steps,
     restore_steps,
 )
-from zpala.node.setup.preparation import InitialPeers, NodeSetup
+from zpala.node.setup.node_setup import InitialPeers, NodeSetup
 from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
 from zpala.node.setup.sharing_strategy import why_no_log
-from zpala.node.shutdown import ShutdownHandler, exit_code_of, log_error
+from zpala.node.signals_and_exit import ShutdownHandler, exit_code_of, log_error
 from zpala.node.state.averaged_model import NodeAveragedModel
 from zpala.node.state.env_wrapper_states import EnvWrapperStates
 from zpala.node.state.replay_checkpoints import ReplayCheckpointer
@@ -71,7 +71,7 @@ from zpala.runs.wandb_upload import WandbUpload
 from zpala.system.logging_setup import restore_loggers
 from zpala.system.signals import SAME_SIGNAL_S
 from zpala.system.threads import ThreadSupervisor
-from zpala.system.waiting import waiting_for
+from zpala.system.wait_notices import waiting_for
 
 _log = logging.getLogger(__name__)
 

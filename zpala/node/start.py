@@ -18,7 +18,7 @@ from zpala.system.child_process import start_fork_server
 from zpala.system.signals import end_on_signals
 from zpala.system.stdio import print_result
 from zpala.system.user_code.file_importer import SNAPSHOT_VARIABLE
-from zpala.transport.discovery import read_hosts, rendezvous_folder
+from zpala.transport.peers_option import read_hosts, rendezvous_folder
 from zpala.transport.topology_files import load_topology
 
 
@@ -45,7 +45,7 @@ def start_node(
     text, hosts = read_hosts(peers)
     load_topology(config.gossip.topology, len(hosts))
     from zpala.node.node import run_node  # These imports are slow, so they follow the checks.
-    from zpala.node.setup.preparation import InitialPeers
+    from zpala.node.setup.node_setup import InitialPeers
 
     # The path is absolute, because an environment may change the working directory.
     return run_node(config, InitialPeers(hosts, text, peers, peers.absolute()), resume)
@@ -68,7 +68,7 @@ def _run_with_rendezvous(config: Config, run: Path, resume: ResumeMode, environ:
     try:
         _preload_workers(config)
         from zpala.node.node import run_node
-        from zpala.node.setup.preparation import InitialPeers
+        from zpala.node.setup.node_setup import InitialPeers
 
         peers = InitialPeers(rendezvous_client.hosts(), "", run, rendezvous_client=rendezvous_client)
         exit_code = run_node(config.with_run(directory=run), peers, ResumeMode.AUTO)

@@ -14,7 +14,7 @@ from functools import cache
 from pathlib import Path
 
 from zpala.environments.adapters.atari_arguments import atari_arguments, atari_protocol
-from zpala.environments.registry import AtariGame, is_atari, resolve
+from zpala.environments.name_resolution import AtariGame, is_atari, resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.runs.manifest import Manifest
 

@@ -31,7 +31,7 @@ from zpala.environments.adapters.instance_identity import (
     numbered_instances,
     temporary_instances,
 )
-from zpala.environments.registry import AtariGame, resolve
+from zpala.environments.name_resolution import AtariGame, resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
@@ -39,7 +39,7 @@ from zpala.environments.stepping.preflight import time_limit_of
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import ConfigError
 from zpala.results.atari_scores import game_name, human_normalized, protocol_of, recorded_environment
-from zpala.results.comparison import Comparison, compare
+from zpala.results.controller_comparison import Comparison, compare
 from zpala.results.rollouts import PolicyStep, compare_with_training, controller_turns, load_agent, playing_pool, turns
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.checkpoints import Checkpoint

@@ -19,11 +19,11 @@ from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.environments.stepping.preflight import is_shipped
 from zpala.errors import ConfigError, RunDirectoryError
+from zpala.rl.algorithm_lookup import build_algorithm, find_algorithm
 from zpala.rl.learning.algorithm import Algorithm, Context
 from zpala.rl.learning.optimizers import build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import build_network
-from zpala.rl.registry import build_algorithm, find_algorithm
 from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.manifest import Manifest, check_observation_parts, make_manifest, warn_of_changes
 from zpala.runs.trained_models import Parameters

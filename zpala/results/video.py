@@ -17,7 +17,7 @@ from gymnasium.vector import VectorEnv
 from numpy.typing import NDArray
 
 from zpala.environments.adapters.base import EnvAdapter
-from zpala.environments.registry import EnvFactory, resolve
+from zpala.environments.name_resolution import EnvFactory, resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.errors import ConfigError

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from zpala.errors import ConfigError
 from zpala.rl.action_spaces import Box, Discrete
+from zpala.rl.algorithm_lookup import ALGORITHMS
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.models.settings import NetworkConfig
-from zpala.rl.registry import ALGORITHMS
 from zpala.rl.spec import EnvironmentSpec
 
 

@@ -1,7 +1,7 @@
 """The rollout buffer of a node. Each actor writes the columns of its environments, and the learner reads all columns.
 
 Messages between their threads determine which thread may access which rows (see
-``environments/stepping/actor.py``).
+``environments/stepping/actor_threads.py``).
 """
 
 from __future__ import annotations

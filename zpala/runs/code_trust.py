@@ -19,10 +19,10 @@ from importlib.machinery import all_suffixes
 from pathlib import Path
 from typing import Any
 
-from zpala.config.options import TABLES, table_of
+from zpala.config.cli_options import TABLES, table_of
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.config.source import SettingsSource
+from zpala.config.settings_source import SettingsSource
 from zpala.config.toml_files import file_source
 from zpala.environments.adapters.instance_identity import EVALUATION_MAX
 from zpala.errors import RunDirectoryError

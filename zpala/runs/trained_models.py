@@ -30,7 +30,7 @@ from zpala.runs.code_trust import settings_of_agent
 from zpala.runs.directory import directory_name, node_directories
 from zpala.runs.manifest import Manifest, describe_differences, parse_manifest
 from zpala.runs.rendezvous import facts_of, started_runs
-from zpala.transport.discovery import read_hosts
+from zpala.transport.peers_option import read_hosts
 
 LATE_S = 600.0  # tolerated delay of a checkpoint, in addition to the wait for an update
 Parameters = Mapping[str, NDArray[np.float32]]

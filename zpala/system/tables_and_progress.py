@@ -13,7 +13,7 @@ from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, T
 from rich.table import Table
 
 from zpala.system.stdio import own_stderr, own_stdout, print_error
-from zpala.system.waiting import printers, reminders
+from zpala.system.wait_notices import printers, reminders
 
 WIDTH = 160  # columns of text if there is no terminal
 METRICS_SHOWN = 4  # maximum number of environment metrics that get a column in a table

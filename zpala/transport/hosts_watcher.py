@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from zpala.errors import ConfigError, list_names
 from zpala.gossip.hosts import HostList
 from zpala.gossip.topology import Topology
-from zpala.transport.discovery import read_hosts
+from zpala.transport.peers_option import read_hosts
 from zpala.transport.topology_files import load_topology
 
 POLL_INTERVAL_S: Final = 1.0  # interval between two checks of the file

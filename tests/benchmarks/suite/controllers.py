@@ -19,7 +19,7 @@ from pathlib import Path
 from tests.benchmarks.nodes import POLL_S, LocalNodes
 from tests.benchmarks.results import RESULTS, ROOT, Result, append_result, number, read_results, source_commit
 from tests.benchmarks.suite.__main__ import HERE, RUN_LIMIT_S, worst_episode
-from zpala.results.comparison import compare
+from zpala.results.controller_comparison import compare
 from zpala.results.evaluate import EvaluationOptions, evaluate_runs
 from zpala.runs.checkpoints import best_checkpoint, cluster_env_steps_of
 

@@ -28,14 +28,14 @@ from tests.cluster.simulation import require
 from zpala.cluster import reconciler
 from zpala.cluster.action_executor import try_observe
 from zpala.cluster.reconciler import DesiredState, DisplayState, Goal, LauncherAction, ObservedState
-from zpala.cluster.slurm import backends, commands, submission
+from zpala.cluster.slurm import commands, rendezvous_backends, submission
 from zpala.cluster.slurm.commands import CLUSTER_FILE, LIMIT_S, SlurmClient, job_file
 from zpala.cluster.slurm.job import JobRestartState
 from zpala.cluster.stop import _outcome
 from zpala.errors import Error, ExitCode, SlurmUnanswered
 from zpala.runs.rendezvous import BEAT_S, Rendezvous, RendezvousEntry, hosts_of
 
-MODULES = {"commands": commands, "node": backends, "submission": submission}
+MODULES = {"commands": commands, "node": rendezvous_backends, "submission": submission}
 FAULTS = ("lost request", "lost answer", "late effect", "outage", "killed launcher", "other login machine", "job limit")
 HOME = "home"  # the cluster that gets the jobs
 NODES = 2
@@ -263,8 +263,11 @@ class User:
         """Drives the reconciler as ``zpala stop`` does, but with one node after another instead of threads."""
         world = self._world
         for run in self._runs:
-            backends = self._backends(run, cluster)
-            nodes = [reconciler.track_node(backend.host.rank, try_observe(backend), world.now) for backend in backends]
+            rendezvous_backends = self._backends(run, cluster)
+            nodes = [
+                reconciler.track_node(backend.host.rank, try_observe(backend), world.now)
+                for backend in rendezvous_backends
+            ]
             desired = DesiredState(Goal.STOP, world.now, 60.0, kills=False)
             while (actions := reconciler.reconcile(desired, ObservedState(world.now, nodes, True))) != [
                 LauncherAction.FINISH
@@ -273,12 +276,15 @@ class User:
                     assert not isinstance(action, LauncherAction)
                     error = None
                     try:
-                        backends[action.rank].perform(action)
+                        rendezvous_backends[action.rank].perform(action)
                     except Error as raised:
                         error = raised
                     nodes[action.rank] = reconciler.after_action(nodes[action.rank], action, error, world.now)
                 world.sleep(3.0)
-                nodes = [reconciler.after_status(seen, try_observe(backends[seen.rank]), world.now) for seen in nodes]
+                nodes = [
+                    reconciler.after_status(seen, try_observe(rendezvous_backends[seen.rank]), world.now)
+                    for seen in nodes
+                ]
             for seen in nodes:
                 if _outcome(seen, had_finished=False)[1]:
                     self._require_no_job(run, seen.rank)

@@ -9,9 +9,9 @@ import pytest
 
 from tests.cluster.slurm.simulation import HOME, SimulatedJob, SimulatedSlurm, World
 from tests.waiting import LIMIT_S
-from zpala.cluster.slurm.backends import SlurmBackend
 from zpala.cluster.slurm.commands import RunJobCache, SlurmClient, job_file, parse_job
 from zpala.cluster.slurm.job import STARTS, JobRestartState, is_cancelled, lead_s, write_history
+from zpala.cluster.slurm.rendezvous_backends import SlurmBackend
 from zpala.cluster.slurm.script import PREPARES, preparation_lines
 from zpala.cluster.slurm.submission import sbatch_options
 from zpala.errors import ConfigError, ExitCode, SlurmStateUnknown

@@ -20,7 +20,7 @@ from tests.rl.rollouts import (
 )
 from zpala.rl.algorithms.a2c import A2C, A2CSettings, a2c_loss
 from zpala.rl.learning.algorithm import learn_from
-from zpala.rl.learning.policy_gradient import DRAWS
+from zpala.rl.learning.policy_gradient_base import DRAWS
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
 

@@ -19,10 +19,10 @@ from tests.rl.rollouts import (
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.environments.stepping.pool import EnvironmentPool
+from zpala.rl.algorithm_lookup import ALGORITHMS, build_algorithm
 from zpala.rl.learning.algorithm import Algorithm, Context
 from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.registry import ALGORITHMS, build_algorithm
 
 NAMES = sorted(ALGORITHMS)
 LR = 3e-3

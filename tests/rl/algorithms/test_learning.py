@@ -18,7 +18,7 @@ from tests.rl.rollouts import (
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
 from zpala.rl.algorithms.ppo import PPO, PPOSettings
-from zpala.rl.learning.policy_gradient import PolicyGradient
+from zpala.rl.learning.policy_gradient_base import PolicyGradient
 from zpala.rl.rollout import Rollout
 
 pytestmark = pytest.mark.slow

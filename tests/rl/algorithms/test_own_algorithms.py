@@ -18,9 +18,9 @@ from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 from zpala.node.setup.build import create_algorithm
 from zpala.rl.action_spaces import Box
+from zpala.rl.algorithm_lookup import ALGORITHMS, find_algorithm
 from zpala.rl.algorithms.ppo import PPO, PPOSettings
 from zpala.rl.learning.algorithm import Algorithm, learn_from, reseed
-from zpala.rl.registry import ALGORITHMS, find_algorithm
 
 GOOD = """
 from __future__ import annotations

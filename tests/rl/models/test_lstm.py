@@ -23,7 +23,7 @@ from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.algorithms.ppo import PPO, MinibatchIndices, PPOLoss, PPOSettings, ppo_loss
 from zpala.rl.learning.algorithm import Context
 from zpala.rl.learning.executor import Fixed
-from zpala.rl.learning.policy_gradient import STATES, VALUES, PolicyGradient
+from zpala.rl.learning.policy_gradient_base import STATES, VALUES, PolicyGradient
 from zpala.rl.models.distributions import LogProbsAndEntropy
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.lstm import LSTM

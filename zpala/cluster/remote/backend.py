@@ -41,7 +41,7 @@ from zpala.cluster.remote.file_sync import (
 )
 from zpala.cluster.remote.messages import RelayedStatus, RemoteNodeListing, RemotePaths
 from zpala.cluster.remote.mirror import NodeDirectoryMirror
-from zpala.cluster.remote.shipping import UploadBundle
+from zpala.cluster.remote.upload_bundle import UploadBundle
 from zpala.config.toml_files import toml_tables
 from zpala.errors import FINISHED_CODES, ConfigError, Error, ExitCode, NetworkError, RunDirectoryError, describe_status
 from zpala.gossip import codec
@@ -50,7 +50,7 @@ from zpala.gossip.messages import Status
 from zpala.runs.directory import node_path
 from zpala.system.output_rate_limit import OutputRateLimiter
 from zpala.system.stdio import printable
-from zpala.system.waiting import NOTICE_PREFIX
+from zpala.system.wait_notices import NOTICE_PREFIX
 
 # The longest time without a progress notice during a node's preflight check. Importing PyTorch from a network drive
 # takes minutes. A node that waits for its environment prints notices, and has its own timeouts.

@@ -23,7 +23,7 @@ from zpala.system.signals import end_on_signals
 from zpala.system.stdio import STDERR, STDOUT, end_process, print_error
 from zpala.system.torch_env_vars import prepare_import
 from zpala.system.user_code.pickled_objects import add_pickles
-from zpala.transport.discovery import read_hosts
+from zpala.transport.peers_option import read_hosts
 
 
 def check(folder: Path, name: str) -> None:

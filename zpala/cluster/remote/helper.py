@@ -26,11 +26,11 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from zpala.cluster.direct_query_backend import DirectQueryBackend
 from zpala.cluster.reconciler import ProcessStage
 from zpala.cluster.remote import messages
 from zpala.cluster.remote.file_sync import PARTIAL, LocalFolder, digest_of, node_files
 from zpala.cluster.remote.messages import RelayedStatus, RemoteNodeListing, RemotePaths, RpcReply
+from zpala.cluster.status_query_backend import DirectQueryBackend
 from zpala.cluster.timeouts import CLOSE_S
 from zpala.errors import Error, NetworkError
 from zpala.gossip import codec

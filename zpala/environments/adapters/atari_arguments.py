@@ -7,7 +7,7 @@ from typing import Any, Literal
 import gymnasium
 from pydantic import Field, NonNegativeInt, PositiveInt, ValidationError
 
-from zpala.environments.registry import AtariGame, resolve
+from zpala.environments.name_resolution import AtariGame, resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.wrapping.wrappers import wrapper_label
 from zpala.errors import UnsupportedEnvironment, suggest_names

@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from zpala.environments.adapters.episode_metrics import metrics_of
-from zpala.environments.registry import OLD_GYM
+from zpala.environments.name_resolution import OLD_GYM
 from zpala.environments.spaces.storage_format import StorageFormat
 from zpala.environments.step_validation import NonFiniteError, finite_reward, values_of
 from zpala.environments.wrapping.attribute_overrides import AttributeUpdater

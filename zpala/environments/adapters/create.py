@@ -20,7 +20,7 @@ from zpala.environments.adapters.base import EnvAdapter, SingleEnvAdapter
 from zpala.environments.adapters.instance_identity import PARAMETER, Instance
 from zpala.environments.adapters.multi_agent import PettingZooAdapter
 from zpala.environments.adapters.vector import NAME_ONE_ENVIRONMENT, VectorEnvAdapter
-from zpala.environments.registry import OLD_GYM, AtariGame, EnvFactory, resolve
+from zpala.environments.name_resolution import OLD_GYM, AtariGame, EnvFactory, resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.spaces.observations import describe_spaces
 from zpala.environments.spaces.storage_format import StorageFormat, spec_of

@@ -21,7 +21,7 @@ from zpala.environments.step_validation import NonFiniteError
 from zpala.environments.stepping.timeouts import EnvCallKind, RestartBackoff, outage_s
 from zpala.errors import ConfigError, EnvironmentFailed, UnsupportedEnvironment
 from zpala.system.user_code.imports import describe, install_advice
-from zpala.system.waiting import NOTICE_INTERVAL_S
+from zpala.system.wait_notices import NOTICE_INTERVAL_S
 
 # The rule "all episodes crash in the same step" tolerates one crash per environment, plus this many.
 _TOLERATED = 5

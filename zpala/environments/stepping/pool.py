@@ -31,10 +31,16 @@ from zpala.environments.adapters.create import is_vector, takes_num_envs
 from zpala.environments.adapters.instance_identity import Instance
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.spaces.storage_format import StorageFormat
-from zpala.environments.stepping.actor import ActiveEnvCall, ActorRuntime, ActorThread
+from zpala.environments.stepping.actor_threads import ActiveEnvCall, ActorRuntime, ActorThread
 from zpala.environments.stepping.crashes import Crash, CrashMonitor, controller_error
+from zpala.environments.stepping.env_runner import (
+    EnvStartRequest,
+    EnvStartResult,
+    RunnerReply,
+    RunnerRequest,
+    RunnerSpec,
+)
 from zpala.environments.stepping.episodes import Episode, EpisodeTracker
-from zpala.environments.stepping.runner import EnvStartRequest, EnvStartResult, RunnerReply, RunnerRequest, RunnerSpec
 from zpala.environments.stepping.timeouts import PATIENCE, EnvCallKind, EnvCallTimeouts, RestartBackoff, outage_s
 from zpala.environments.stepping.worker import INTERRUPT_S
 from zpala.environments.wrapping.attribute_overrides import ANY_NAME, Arguments
@@ -43,7 +49,7 @@ from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
 from zpala.rl.rollout import StepOutputs
 from zpala.rl.seeding import next_seed
 from zpala.system.threads import POLL_INTERVAL_S
-from zpala.system.waiting import FIRST_NOTICE_S, WaitNotices
+from zpala.system.wait_notices import FIRST_NOTICE_S, WaitNotices
 
 _SMOOTHING = 0.1  # The weight of a new duration in a group's mean.
 # Other work may delay a group by this fraction of its mean step time.

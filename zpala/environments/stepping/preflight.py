@@ -30,10 +30,10 @@ from zpala.environments.adapters.instance_identity import (
     temporary_instances,
 )
 from zpala.environments.adapters.loop_env import LoopEnv
-from zpala.environments.registry import AtariGame, resolve
+from zpala.environments.name_resolution import AtariGame, resolve
 from zpala.environments.settings import WORKERS_MAX, EnvironmentConfig
 from zpala.environments.spaces.storage_format import StorageFormat
-from zpala.environments.stepping.actor import ActorThread
+from zpala.environments.stepping.actor_threads import ActorThread
 from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.environments.stepping.worker import INTERRUPT_S

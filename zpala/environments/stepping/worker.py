@@ -22,8 +22,8 @@ from typing import Any, NamedTuple
 import torch
 from threadpoolctl import threadpool_limits
 
-from zpala.environments.registry import resolve
-from zpala.environments.stepping.runner import Announce, EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
+from zpala.environments.name_resolution import resolve
+from zpala.environments.stepping.env_runner import Announce, EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
 from zpala.environments.stepping.timeouts import EnvCallKind
 from zpala.errors import ConfigError
 from zpala.rl.rollout import StepOutputs

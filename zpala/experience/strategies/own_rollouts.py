@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from zpala.experience.progress import ProgressCounters
+from zpala.experience.progress_counters import ProgressCounters
 from zpala.experience.strategies.pending_steps import Batch
 from zpala.experience.strategies.strategy import TURN_S, BatchingSettings, EnvironmentStepper, GossipLink, Strategy
 from zpala.gossip.messages import ExperienceLogId

@@ -16,7 +16,7 @@ import logging
 import math
 from collections.abc import Callable
 
-from zpala.experience.progress import ProgressCounters
+from zpala.experience.progress_counters import ProgressCounters
 from zpala.experience.strategies.pending_steps import Batch, EncodedTransition, Stream
 from zpala.experience.strategies.sharing import RoundDecision, SharingStrategy
 from zpala.experience.strategies.strategy import BatchingSettings

@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from zpala.experience.progress import ProgressCounters
+from zpala.experience.progress_counters import ProgressCounters
 from zpala.experience.strategies.pending_steps import Batch, EncodedTransition, PendingSteps, Stream
 from zpala.experience.strategies.sharing import SharingStrategy
 from zpala.experience.strategies.strategy import BatchingSettings, EnvironmentStepper, GossipLink

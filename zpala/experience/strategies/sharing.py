@@ -13,7 +13,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from enum import Enum, auto
 
-from zpala.experience.progress import ProgressCounters
+from zpala.experience.progress_counters import ProgressCounters
 from zpala.experience.strategies.pending_steps import Batch, Stream
 from zpala.experience.strategies.strategy import TURN_S, BatchingSettings, EnvironmentStepper, GossipLink, Strategy
 from zpala.gossip.events import ClusterView

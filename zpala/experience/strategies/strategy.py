@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, ClassVar, Protocol
 
-from zpala.experience.progress import ProgressCounters
+from zpala.experience.progress_counters import ProgressCounters
 from zpala.experience.strategies.pending_steps import Batch, ConsumerOffsets, EncodedTransition, PendingSteps, Stream
 from zpala.gossip.events import ApplyAveragingDelta, ClusterView
 from zpala.gossip.messages import STEPS_MAX, BatchRoundStatus, ExperienceLogId

@@ -28,10 +28,10 @@ from typing import TYPE_CHECKING, Any
 
 from zpala.config.sections import Config
 from zpala.errors import Error, Interrupted
+from zpala.rl.algorithm_lookup import ALGORITHMS
 from zpala.rl.learning.executor import Arguments, Executor, Fixed, Inputs, Outputs, Recordable
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.settings import NETWORK_NAMES
-from zpala.rl.registry import ALGORITHMS
 from zpala.rl.spec import EnvironmentSpec
 from zpala.system.cgroups import cpu_name
 from zpala.system.child_process import ChildProcess

@@ -11,7 +11,7 @@ from zpala.node.loop.collectors import Collector
 from zpala.node.loop.peer_link import NodeGossipLink
 from zpala.node.loop.updates import Updater
 from zpala.system.threads import POLL_INTERVAL_S
-from zpala.system.waiting import reminders
+from zpala.system.wait_notices import reminders
 
 # Once a rollout and its update have lasted this long, the node serves peers and reports progress in the middle of them.
 LONG_UPDATE_S = 1.0

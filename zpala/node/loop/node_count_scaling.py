@@ -13,8 +13,8 @@ import torch
 from zpala.config.sections import Config
 from zpala.experience.strategies.strategy import GossipLink
 from zpala.gossip.learning_rate_factor import LearningRateFactor
+from zpala.rl.algorithm_lookup import find_algorithm
 from zpala.rl.learning.algorithm import Algorithm
-from zpala.rl.registry import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
 
 SAMPLE = 16_384  # number of parameters whose movement is measured, evenly spread over the vector

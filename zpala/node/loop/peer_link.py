@@ -8,7 +8,7 @@ from zpala.gossip import messages
 from zpala.gossip.events import ClusterView
 from zpala.gossip.settings import DRAIN_S
 from zpala.node.loop.updates import Updater
-from zpala.system.waiting import waiting_for
+from zpala.system.wait_notices import waiting_for
 
 
 class NodeGossipLink:

@@ -14,12 +14,12 @@ from safetensors.numpy import save_file
 
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.node.reporting.metrics import MetricsAggregator
-from zpala.node.reporting.outliers import RewardLossOutlierCheck
+from zpala.node.reporting.reward_loss_outliers import RewardLossOutlierCheck
 from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.rollout import Rollout
-from zpala.system.waiting import FIRST_NOTICE_S, tell
+from zpala.system.wait_notices import FIRST_NOTICE_S, tell
 
 
 class Updater:

@@ -35,7 +35,7 @@ from zpala.environments.adapters.instance_identity import BLOCK, EVALUATION_MAX,
 from zpala.errors import RunDirectoryError
 from zpala.node.reporting.evaluation_history import EvaluationHistory
 from zpala.node.reporting.metrics import Row
-from zpala.results.comparison import Comparison
+from zpala.results.controller_comparison import Comparison
 from zpala.results.evaluate import CONTROLLER, Evaluation, EvaluationOptions, PlayedEpisodes, Players, evaluate_runs
 from zpala.runs.checkpoints import (
     EVALUATION,
@@ -58,7 +58,7 @@ from zpala.runs.metrics_log import (
 from zpala.runs.model_ranking import best_of, is_measured
 from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod, start_fork_server
 from zpala.system.threads import POLL_INTERVAL_S
-from zpala.system.waiting import WaitNotices
+from zpala.system.wait_notices import WaitNotices
 
 # This niceness gives the evaluation a quarter of a core that training uses, too. With less, loading
 # PyTorch alone would take minutes.

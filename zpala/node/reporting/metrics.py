@@ -18,7 +18,7 @@ from zpala.averaging.connection import GossipConnection
 from zpala.config.score_metrics import RETURN, ScoreMetric
 from zpala.environments.adapters.episode_metrics import MetricFilter, metric_means
 from zpala.environments.stepping.episodes import Episode
-from zpala.experience.progress import ProgressCounters
+from zpala.experience.progress_counters import ProgressCounters
 from zpala.gossip.messages import EpisodeMeans, MetricMean
 from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.rollout import Rollout

@@ -28,6 +28,7 @@ from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.setup.experience_log import log_replay_bytes
 from zpala.node.setup.ignored_settings import refuse_unusable_network
 from zpala.node.setup.sharing_strategy import steps_unevenly, why_no_log_replay
+from zpala.rl.algorithm_lookup import ALGORITHMS, build_algorithm, find_algorithm
 from zpala.rl.compatibility import refuse_combinations
 from zpala.rl.learning.algorithm import Algorithm, Context
 from zpala.rl.learning.cuda_graphs import CudaRecorder, GraphExecutor
@@ -39,7 +40,6 @@ from zpala.rl.learning.replay_buffer import bytes_needed
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.networks import Network, build_network
 from zpala.rl.models.settings import NETWORK_NAMES
-from zpala.rl.registry import ALGORITHMS, build_algorithm, find_algorithm
 from zpala.rl.seeding import torch_seed
 from zpala.rl.spec import EnvironmentSpec
 from zpala.system.global_state import network_lock

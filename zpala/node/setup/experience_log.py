@@ -30,7 +30,7 @@ from zpala.experience.files import (
     read_files,
 )
 from zpala.experience.log import ExperienceLog
-from zpala.experience.progress import ProgressCounters
+from zpala.experience.progress_counters import ProgressCounters
 from zpala.experience.replay import LogReplayBuffer
 from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.sharing import SharingStrategy

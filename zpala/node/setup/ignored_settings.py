@@ -12,20 +12,20 @@ from collections.abc import Iterator
 from operator import attrgetter
 
 from zpala.config.sections import Config, fields
-from zpala.config.source import SettingsSource
+from zpala.config.settings_source import SettingsSource
 from zpala.config.toml_files import preset_source
 from zpala.environments.stepping.preflight import is_shipped
 from zpala.errors import ConfigError
 from zpala.gossip.hosts import HostList
 from zpala.rl.action_spaces import Box
+from zpala.rl.algorithm_lookup import find_algorithm
 from zpala.rl.algorithms.nstep_q import NStepQSettings
 from zpala.rl.learning.off_policy import ReplaySettings
-from zpala.rl.models.critics import TwinMLP
 from zpala.rl.models.networks import ActorCritic, Network
+from zpala.rl.models.sac_critics import TwinMLP
 from zpala.rl.models.settings import NETWORK_NAMES
 from zpala.rl.models.trunks import IMAGE_TRUNKS, MLP
 from zpala.rl.observation_layout import IMAGE_MIN, is_image
-from zpala.rl.registry import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
 
 _log = logging.getLogger(__name__)

@@ -10,7 +10,7 @@ from zpala.environments.adapters.instance_identity import BLOCK, TRAINING_MAX
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.preflight import PreflightResult, find_format, try_environment
 from zpala.errors import ConfigError
-from zpala.node.setup.resume import earlier_manifest
+from zpala.node.setup.run_choice import earlier_manifest
 from zpala.runs.directory import ResumeMode
 from zpala.system.process_tuning import share_of_cores
 from zpala.system.user_code.imports import load

@@ -39,7 +39,7 @@ from zpala.runs.rendezvous import (
 )
 from zpala.system.stdio import print_error
 from zpala.transport.keys import key_in_memory
-from zpala.transport.proxy import Proxy
+from zpala.transport.proxy_thread import Proxy
 from zpala.transport.rank_claim import RankClaim, listen_anywhere
 from zpala.transport.topology_files import load_topology
 

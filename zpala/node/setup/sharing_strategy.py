@@ -10,9 +10,9 @@ from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.transition_records import StepFormat
+from zpala.rl.algorithm_lookup import find_algorithm
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.off_policy import OffPolicy
-from zpala.rl.registry import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
 
 # A log stores each observation twice. With larger observations, such as Atari's 28 kB, a log of the default size would

@@ -12,7 +12,7 @@ import torch
 import xxhash
 from numpy.typing import NDArray
 
-from zpala.environments.registry import is_atari, resolve
+from zpala.environments.name_resolution import is_atari, resolve
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import ConfigError, Error
 from zpala.gossip.events import INHERITED

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 
 from zpala.config.sections import RunConfig
-from zpala.experience.progress import ProgressCounters
+from zpala.experience.progress_counters import ProgressCounters
 from zpala.gossip.messages import EndReason
 from zpala.node.state.env_wrapper_states import WRAPPERS
 from zpala.node.state.replay_checkpoints import ReplayCheckpointer
@@ -29,7 +29,7 @@ from zpala.runs.checkpoints import (
     CheckpointFolder,
 )
 from zpala.runs.manifest import Manifest
-from zpala.system.waiting import waiting_for
+from zpala.system.wait_notices import waiting_for
 
 WRITE_LIMIT_S = 12.0  # timeout of the last checkpoint
 

@@ -15,7 +15,7 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from zpala.averaging.connection import GossipConnection
-from zpala.experience.progress import ProgressCounters
+from zpala.experience.progress_counters import ProgressCounters
 from zpala.experience.strategies.strategy import Strategy
 from zpala.gossip.events import RunStepCounts
 from zpala.gossip.messages import STEPS_MAX, EnvArgsUpdate

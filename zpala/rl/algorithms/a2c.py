@@ -21,7 +21,7 @@ from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.learning.executor import Fixed
 from zpala.rl.learning.hyperparameters import OptimizerName, Schedule
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
-from zpala.rl.learning.policy_gradient import (
+from zpala.rl.learning.policy_gradient_base import (
     PolicyGradient,
     PolicyGradientSettings,
     explained_variance,

@@ -42,7 +42,7 @@ from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.learning.executor import Fixed
 from zpala.rl.learning.hyperparameters import Schedule, value_at
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
-from zpala.rl.learning.policy_gradient import (
+from zpala.rl.learning.policy_gradient_base import (
     BEGINS,
     DRAWS,
     LOG_PROBABILITIES,

@@ -21,12 +21,12 @@ from torch import Tensor, nn
 
 from zpala.rl.action_spaces import Box, Discrete
 from zpala.rl.models.activation_cache import ActivationCache, ImageScaling
-from zpala.rl.models.critics import TwinMLP, TwinQNetworks
 from zpala.rl.models.distributions import Distribution, Gaussian, SquashedGaussian, distribution_for
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.lstm import LSTM
 from zpala.rl.models.normalizer import STATISTICS, BackgroundSubtraction, Normalizer
 from zpala.rl.models.residual_policy import ControllerInput
+from zpala.rl.models.sac_critics import TwinMLP, TwinQNetworks
 from zpala.rl.models.settings import NETWORK_NAMES, NetworkConfig
 from zpala.rl.models.trunks import (
     MLP,

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from zpala.errors import ConfigError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.system.slurm_allocation import task_counts
-from zpala.transport.discovery import SLURM
+from zpala.transport.peers_option import SLURM
 from zpala.transport.rank_claim import PORTS
 
 TASKS_PER_MACHINE = 16  # distance between the first ports of two jobs that share a machine

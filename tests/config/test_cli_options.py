@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.config.helpers import values, write
-from zpala.config.options import parse_argument, parse_assignment, parse_option, parse_value
+from zpala.config.cli_options import parse_argument, parse_assignment, parse_option, parse_value
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
 

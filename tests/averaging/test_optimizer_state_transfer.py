@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn, optim
 
 from zpala.averaging.flat_model import FlatModel
-from zpala.averaging.optimizer_state import OptimizerStateCopier
+from zpala.averaging.optimizer_state_transfer import OptimizerStateCopier
 
 
 class Lion(optim.Optimizer):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from zpala.averaging.slurm_tasks import step_hosts
+from zpala.averaging.slurm_hosts import step_hosts
 from zpala.errors import ConfigError
 
 

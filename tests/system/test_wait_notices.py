@@ -7,13 +7,13 @@ import time
 import pytest
 
 from tests.waiting import LIMIT_S
-from zpala.system import waiting
-from zpala.system.waiting import WaitNotices, reminders
+from zpala.system import wait_notices
+from zpala.system.wait_notices import WaitNotices, reminders
 
 
 def test_reminders_fill_only_the_time_without_notices(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(waiting, "FIRST_NOTICE_S", 0.5)
-    monkeypatch.setattr(waiting, "NOTICE_INTERVAL_S", 0.5)
+    monkeypatch.setattr(wait_notices, "FIRST_NOTICE_S", 0.5)
+    monkeypatch.setattr(wait_notices, "NOTICE_INTERVAL_S", 0.5)
     reminded_after_s: list[float] = []
     with reminders(reminded_after_s.append):
         WaitNotices().tell("a simulator", 0.0)

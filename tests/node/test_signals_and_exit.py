@@ -12,7 +12,7 @@ import pytest
 
 from tests.waiting import LIMIT_S
 from zpala.errors import ConfigError, EnvironmentFailed, Error, ExitCode
-from zpala.node.shutdown import ShutdownHandler, exit_code_of, log_error
+from zpala.node.signals_and_exit import ShutdownHandler, exit_code_of, log_error
 
 
 def test_the_first_signal_sets_the_flag_and_its_echo_changes_nothing() -> None:
@@ -42,7 +42,7 @@ def test_a_second_signal_ends_the_process_at_once() -> None:
     program = textwrap.dedent("""
         import time
         from zpala.system.signals import SAME_SIGNAL_S
-        from zpala.node.shutdown import ShutdownHandler
+        from zpala.node.signals_and_exit import ShutdownHandler
         with ShutdownHandler() as shutdown:
             print("ready", flush=True)
             while shutdown.signal is None:

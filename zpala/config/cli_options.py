@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, get_origin
 
 from zpala.config.score_metrics import AT_LEAST, AT_MOST, RETURN
 from zpala.config.sections import fields
-from zpala.config.source import SettingsSource
+from zpala.config.settings_source import SettingsSource
 from zpala.config.toml_files import restore_none
 from zpala.errors import ConfigError
 

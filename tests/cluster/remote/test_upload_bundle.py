@@ -12,7 +12,7 @@ from tests.faults.machines import make_key
 from zpala.cluster.plan import exported, load_plan, new_plan
 from zpala.cluster.remote.connection import with_real_address
 from zpala.cluster.remote.file_sync import FileChanged, LocalFolder
-from zpala.cluster.remote.shipping import UploadBundle, data_files
+from zpala.cluster.remote.upload_bundle import UploadBundle, data_files
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import parse_hosts

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import zmq
 
 from zpala.environments.stepping.crashes import Crash
-from zpala.environments.stepping.runner import EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
+from zpala.environments.stepping.env_runner import EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
 from zpala.environments.stepping.timeouts import EnvCallKind, EnvCallTimeouts
 from zpala.environments.stepping.worker import WorkerLost, WorkerProcess
 from zpala.rl.rollout import StepOutputs

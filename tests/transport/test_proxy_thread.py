@@ -26,7 +26,7 @@ from zpala.gossip.protocol import Protocol
 from zpala.gossip.snapshots import Vector
 from zpala.system.threads import ThreadSupervisor
 from zpala.transport import sockets
-from zpala.transport.proxy import Proxy
+from zpala.transport.proxy_thread import Proxy
 from zpala.transport.rank_claim import RankClaim
 from zpala.transport.sockets import Socket
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from tests.rl.rollouts import spec
-from zpala.node.reporting.outliers import RewardLossOutlierCheck
+from zpala.node.reporting.reward_loss_outliers import RewardLossOutlierCheck
 from zpala.rl.rollout import Rollout
 
 ROWS = 16

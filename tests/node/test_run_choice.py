@@ -19,7 +19,7 @@ from zpala.cluster.env_preflight import preflight_here
 from zpala.cluster.ssh_launch import changed_settings
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, Error, RunDirectoryError
-from zpala.node.setup.resume import Invocation, choose_run, resumed_launch, starts_anew
+from zpala.node.setup.run_choice import Invocation, choose_run, resumed_launch, starts_anew
 from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder
 from zpala.runs.directory import (
     UNFETCHED,

@@ -10,7 +10,7 @@ import pytest
 from tests.environments.pools import environment_spec, started
 from tests.environments.test_make import play, random_policy
 from tests.rl.scripted import make_levers
-from zpala.environments.registry import AtariGame, EnvFactory, resolve
+from zpala.environments.name_resolution import AtariGame, EnvFactory, resolve
 from zpala.errors import ConfigError, UnsupportedEnvironment
 from zpala.rl.action_spaces import Discrete
 
@@ -103,7 +103,7 @@ def make_two_levers() -> gymnasium.Env[Any, Any]:
 def test_the_remedy_that_a_refusal_of_actions_offers_works() -> None:
     with pytest.raises(UnsupportedEnvironment, match="TransformAction"):
         environment_spec("tests.rl.scripted:make_levers")
-    pool = started("tests.environments.test_registry:make_two_levers", 2, seeds=[1, 2])
+    pool = started("tests.environments.test_name_resolution:make_two_levers", 2, seeds=[1, 2])
     _, ended = play(pool, 60, random_policy(pool.format.spec.actions))
     assert any(ended)
 
@@ -132,8 +132,8 @@ class ManyStates(gymnasium.ObservationWrapper[Any, Any, Any]):
         ("tests.rl.scripted:make_levers", "action space is Tuple"),
         ("tests.rl.scripted:make_mixed", r"'inner.word' is of the type Text.*FlattenObservation"),
         ("tests.rl.scripted:make_words", "observation is of the type Text"),
-        ("tests.environments.test_registry:ManyStates", r"more than 100,000 values.*ObservationWrapper"),
-        ("tests.environments.test_registry:Reader", "'text' is of the type Words.*ObservationWrapper"),
+        ("tests.environments.test_name_resolution:ManyStates", r"more than 100,000 values.*ObservationWrapper"),
+        ("tests.environments.test_name_resolution:Reader", "'text' is of the type Words.*ObservationWrapper"),
         ("tests.rl.scripted:make_nothing", "must return a gymnasium.Env"),
     ],
 )

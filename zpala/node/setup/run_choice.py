@@ -48,7 +48,7 @@ from zpala.runs.manifest import Differences, Manifest, describe_differences, new
 from zpala.runs.process_status import read_process_facts
 from zpala.runs.rendezvous import Rendezvous, facts_of
 from zpala.system.paths import user_path
-from zpala.transport.discovery import read_hosts
+from zpala.transport.peers_option import read_hosts
 
 _log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from tests.environments.tank import STEPS
 from tests.results.test_evaluate import parameters_of, save
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
-from zpala.results.comparison import compare, t_quantile
+from zpala.results.controller_comparison import compare, t_quantile
 from zpala.results.evaluate import EvaluationOptions, evaluate_runs
 from zpala.runs.model_ranking import Outcome
 

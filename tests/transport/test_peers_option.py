@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from zpala.errors import ConfigError
-from zpala.transport.discovery import rendezvous_folder
+from zpala.transport.peers_option import rendezvous_folder
 
 
 def test_the_rendezvous_is_in_the_named_directory_or_in_that_of_their_job() -> None:

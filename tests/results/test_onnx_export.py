@@ -18,7 +18,7 @@ from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.environments.spaces.actions import sizes
 from zpala.errors import ConfigError
-from zpala.results.export import export
+from zpala.results.onnx_export import export
 from zpala.results.rollouts import load_agent
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.runs.checkpoints import CheckpointFolder, load_checkpoint
@@ -79,7 +79,7 @@ def untrained(
     folder: Path, observation: str = "vector", action: str = "discrete", masked: bool = False, **settings: object
 ) -> Path:
     """A run directory with the first weights of a network, which vary with the observation."""
-    overrides: dict[str, object] = {"environment.id": "tests.results.test_export:Random"}
+    overrides: dict[str, object] = {"environment.id": "tests.results.test_onnx_export:Random"}
     overrides["environment.args"] = {"observation": observation, "action": action, "masked": masked}
     config = load_config(None, {**overrides, **{name.replace("__", "."): value for name, value in settings.items()}})
     save(folder / "run", "n0", config, varying_parameters(config))
@@ -124,9 +124,9 @@ def test_a_script_uses_the_file_and_a_wrong_one_is_not_written(tmp_path: Path, m
         )
         return load_agent(config, *others)
 
-    monkeypatch.setattr("zpala.results.export.load_agent", load_while_training)
+    monkeypatch.setattr("zpala.results.onnx_export.load_agent", load_while_training)
     text = export(run / "nodes/n0/checkpoints/final", file)
-    assert "policy for tests.results.test_export:Random in NormalizeReward\n" in text
+    assert "policy for tests.results.test_onnx_export:Random in NormalizeReward\n" in text
     monkeypatch.undo()
     session = onnxruntime.InferenceSession(file)
     actions = session.run(["action"], {"observation": np.random.default_rng(1).normal(size=(50, 3))})[0]
@@ -135,7 +135,7 @@ def test_a_script_uses_the_file_and_a_wrong_one_is_not_written(tmp_path: Path, m
     assert len(set(actions)) > 1
 
     older = file.read_bytes()
-    monkeypatch.setattr("zpala.results.export._write", lambda graph, example, path: path.write_bytes(older))
+    monkeypatch.setattr("zpala.results.onnx_export._write", lambda graph, example, path: path.write_bytes(older))
     with pytest.raises(ConfigError, match="not written, because its results differ"):
         export(untrained(tmp_path / "other", network__activation="relu", **settings), file)
     assert [path.name for path in file.parent.iterdir()] == [file.name]

@@ -15,7 +15,7 @@ import torch
 
 from zpala.config.sections import Config
 from zpala.environments.adapters.atari_arguments import describe_atari
-from zpala.environments.registry import resolve
+from zpala.environments.name_resolution import resolve
 from zpala.environments.stepping.preflight import WORKER_BYTES, PreflightResult
 from zpala.errors import ConfigError, Error
 from zpala.gossip.hosts import HostList
@@ -32,8 +32,8 @@ from zpala.node.setup.ignored_settings import (
 )
 from zpala.node.setup.preflight import check_environment, given_environments, inherited_preflights
 from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
-from zpala.node.setup.resume import Invocation, choose_run, known_nodes, starts_anew
-from zpala.node.shutdown import ShutdownHandler
+from zpala.node.setup.run_choice import Invocation, choose_run, known_nodes, starts_anew
+from zpala.node.signals_and_exit import ShutdownHandler
 from zpala.node.state.init_from import weights
 from zpala.node.state.restore import all_checkpoints, find_checkpoint
 from zpala.node.state.training_state import SavedState
@@ -46,7 +46,7 @@ from zpala.system.device_choice import choose_device
 from zpala.system.memory import MemoryLimit, free_bytes, total_bytes
 from zpala.system.process_tuning import prepare_process, share_of_cores
 from zpala.system.slurm_allocation import allocated_cores, lacks_gpu
-from zpala.system.waiting import waiting_for
+from zpala.system.wait_notices import waiting_for
 from zpala.transport.keys import secret_keys
 from zpala.transport.rank_claim import LocalMachine, RankClaim, claim_rank
 from zpala.transport.status_client import ask
