@@ -19,7 +19,7 @@ from tests.environments.pools import OPEN_POOLS
 from tests.ports import RESERVATIONS
 from tests.waiting import LIMIT_S
 from zpala.system.device_choice import try_device
-from zpala.system.threads import ThreadSupervisor
+from zpala.system.threads import ThreadErrorCollector
 
 PROGRESS_BAR = "tqdm_monitor"  # a thread that PyTorch's exporter starts once
 FIRST_FOLDERS = (
@@ -111,8 +111,8 @@ def _ports_are_released() -> Iterator[None]:
 
 
 @pytest.fixture
-def supervisor() -> ThreadSupervisor:
-    return ThreadSupervisor()
+def supervisor() -> ThreadErrorCollector:
+    return ThreadErrorCollector()
 
 
 @pytest.fixture

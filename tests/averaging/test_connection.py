@@ -23,7 +23,7 @@ from zpala.gossip.messages import BatchRoundStatus, ProcessProgress
 from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
 from zpala.gossip.transition_store import TransitionStore
-from zpala.system.threads import ThreadSupervisor
+from zpala.system.threads import ThreadErrorCollector
 from zpala.transport.rank_claim import claim_rank
 from zpala.transport.topology_files import load_topology
 
@@ -66,7 +66,7 @@ class Node:
             StopConditions(self.budget),
             PriorTraining(),
             self.model,
-            ProcessHooks(ThreadSupervisor(), self.interrupt.is_set),
+            ProcessHooks(ThreadErrorCollector(), self.interrupt.is_set),
         )
         try:
             with made as port:

@@ -107,7 +107,7 @@ class Source(LocalFolder):
 
 @dataclass
 class Worker:
-    """The thread of one node in ``ActionExecutor``."""
+    """The thread of one node in ``NodeActionExecutor``."""
 
     free_at: float = 0.0
     action: Any = None
@@ -178,7 +178,7 @@ class Launcher:
             worker.listens = True
             machine.generation = None
             machine.process = Process(self, world.now + world.random.uniform(1, 20))
-        elif isinstance(action, rules.ReleaseNode) and process and process.held and process.owner is self:
+        elif isinstance(action, rules.AllowTraining) and process and process.held and process.owner is self:
             require(
                 world.generation >= self.generation and action.rank in world.unfetched,
                 "a later command finds every node",
@@ -258,7 +258,7 @@ class Launcher:
         rules, world = self.rules, self.world
         node = self.nodes[action.rank]
         require(not node.busy, "one action at a time for each node")
-        if isinstance(action, rules.StartNode | rules.ReleaseNode):
+        if isinstance(action, rules.StartNode | rules.AllowTraining):
             require(self.saw_the_end_at is None or not action_trains(action, node), "no node is started after the end")
             require(self.desired.goal not in (rules.Goal.STOP, rules.Goal.KILL), "no node is started during a stop")
         if isinstance(action, rules.StartNode):
@@ -269,7 +269,7 @@ class Launcher:
             require(not recent or world.now - starts[-1] >= 5 ** (recent - 1), "restarts have growing pauses")
             starts.append(world.now)
             world.counts["restart"] += len(starts) > 1
-        if isinstance(action, rules.ReleaseNode):
+        if isinstance(action, rules.AllowTraining):
             require(self.begun, "no node trains before all have passed their checks")
             world.unfetched.add(action.rank)
         if (

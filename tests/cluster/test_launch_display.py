@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from zpala.cluster import launch_display
-from zpala.cluster.launch_display import LaunchProgressDisplay
+from zpala.cluster.launch_display import RunProgressDisplay
 from zpala.cluster.reconciler import DisplayState
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
@@ -36,9 +36,9 @@ def row(env_steps: int, averaged: int, live: int, waiting: float = 0.0, **more: 
     }
 
 
-def display(output: io.StringIO, config: Config | None = None, *, verbose: bool = False) -> LaunchProgressDisplay:
+def display(output: io.StringIO, config: Config | None = None, *, verbose: bool = False) -> RunProgressDisplay:
     config = config or load_config(None, {"run.total_env_steps": 1000})
-    return LaunchProgressDisplay(config, Path("runs/x"), ["n0", "n1", "n2"], output, verbose=verbose)
+    return RunProgressDisplay(config, Path("runs/x"), ["n0", "n1", "n2"], output, verbose=verbose)
 
 
 def test_the_line_has_the_sums_and_the_worst() -> None:
@@ -88,7 +88,7 @@ def test_a_line_comes_when_every_living_node_has_sent_a_new_row() -> None:
 def test_one_node_speaks_of_no_peers_repeats_nothing_and_ends_with_one_return() -> None:
     output = io.StringIO()
     returns = {"charts/episodic_return": 12.0, "charts/cluster_return": 20.0, "charts/cluster_return_count": 7}
-    with LaunchProgressDisplay(load_config(None, {}), Path("runs/x"), ["n0"], output) as shown:
+    with RunProgressDisplay(load_config(None, {}), Path("runs/x"), ["n0"], output) as shown:
         shown.introduce()
         for _ in range(3):
             shown.take_row("n0", row(100, 0, 0) | returns)
@@ -104,7 +104,7 @@ def test_a_resumed_node_shows_what_it_had_reached(tmp_path: Path) -> None:
     (tmp_path / "nodes/n0").mkdir(parents=True)
     rows = '{"env_steps": 5}\n{"env_steps": 700, "charts/SPS": 9.0}\n{"env_st'
     (tmp_path / "nodes/n0/metrics.jsonl").write_text(rows)
-    with LaunchProgressDisplay(load_config(None, {}), tmp_path, ["n0", "n1"], io.StringIO()) as shown:
+    with RunProgressDisplay(load_config(None, {}), tmp_path, ["n0", "n1"], io.StringIO()) as shown:
         assert [node.row for node in shown.nodes.values()] == [{"env_steps": 700}, {}]
 
 
@@ -124,7 +124,7 @@ def test_a_file_that_a_remote_node_lacks_gets_the_advice_to_ship_it(tmp_path: Pa
     if on_machines:
         write_facts(tmp_path, LaunchInfo(launcher=LaunchMethod.SSH, id=16 * "a"))
     output = io.StringIO()
-    with LaunchProgressDisplay(load_config(None, {}), tmp_path, ["n0"], output) as shown:
+    with RunProgressDisplay(load_config(None, {}), tmp_path, ["n0"], output) as shown:
         shown.note("n0", "FileNotFoundError: [Errno 2] No such file or directory: 'weather.csv'")
         shown.summarise(ExitCode.ENVIRONMENT)
     assert ("add --data FILE" in output.getvalue()) is on_machines

@@ -48,8 +48,8 @@ MUTANTS = {
         "node.last.stage is not ProcessStage.ENDED or",
     ),
     "releases before the checks": (
-        "ReleaseNode(node.rank) if self._observed.begun else None",
-        "ReleaseNode(node.rank)",
+        "AllowTraining(node.rank) if self._observed.begun else None",
+        "AllowTraining(node.rank)",
     ),
     "begins without probing": (
         "if unprobed := [rank for rank in ranks if not nodes[rank].probed]:",
@@ -66,7 +66,7 @@ MUTANTS = {
     "never kills": ("reason) if desired.kills else None", "reason) if False else LauncherAction.WAIT"),
     "leaves the last files": ("if wants_files and not node.last.fetched", "if False and not node.last.fetched"),
     "takes a lost node for fetched": ("(node.last.fetched and not node.last.is_alive)", "node.last.fetched"),
-    "forgets a release": ("used=node.used or isinstance(action, ReleaseNode)", "used=node.used"),
+    "forgets a release": ("used=node.used or isinstance(action, AllowTraining)", "used=node.used"),
     "detaches from a finished run": ("is Goal.DETACH and is_finished(observed):", "is None:"),
     "waits for a lost machine forever": ("self._now < max(*lost_at, *changed_at) + limit_s", "True"),
     "lets a late node train alone": ("if is_over and (not node.has_joined", "if False and (not node.has_joined"),

@@ -27,7 +27,7 @@ from zpala.cluster.status import NodeReport, StatusPoller, as_text, compared
 from zpala.errors import RunDirectoryError
 from zpala.gossip import codec
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.messages import EpisodeMeans, PeerStatus, ProcessProgress, ReportedState, Status, StatusQuery
+from zpala.gossip.messages import EpisodeMeans, PeerStatusEntry, ProcessProgress, ReportedState, Status, StatusQuery
 from zpala.runs.directory import create_node_directory
 from zpala.runs.metrics_log import format_line
 from zpala.transport.keys import new_key
@@ -118,7 +118,7 @@ def test_nodes_that_differ_from_most_others() -> None:
     hosts = parse_hosts("".join(f"n{i} 127.0.0.1:{5670 + i}\n" for i in range(5)), "hosts.txt")
 
     def status(rank: int, network: str = "mlp", run: int = 1) -> ObservedNodeStatus:
-        peers = (PeerStatus(rank=0, liveness="alive", averaged=rank != 4),)
+        peers = (PeerStatusEntry(rank=0, liveness="alive", averaged=rank != 4),)
         config_fingerprint = {"network": network}
         reported_state = ReportedState(phase="running", progress=ProcessProgress(updates=10))
         sent = Status(

@@ -74,9 +74,9 @@ def test_the_nodes_of_a_run_directory_that_ended_before(tmp_path: Path) -> None:
 
 def told_to_stop(
     host: Host, monkeypatch: pytest.MonkeyPatch, directory: Path | None = None
-) -> backend.DirectQueryBackend:
+) -> backend.StatusQueryBackend:
     """Returns the backend of a node that has accepted the request to stop."""
-    node = backend.DirectQueryBackend(host, directory, None, answer_s=1.0)
+    node = backend.StatusQueryBackend(host, directory, None, answer_s=1.0)
     with monkeypatch.context() as patch:
         patch.setattr(backend, "ask_node", lambda *arguments, stop: StatusReply())
         node.perform(SignalNode(host.rank, signal.SIGTERM))

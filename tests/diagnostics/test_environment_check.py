@@ -20,7 +20,7 @@ from tests.environments.pools import started
 from tests.waiting import LIMIT_S
 from zpala.diagnostics import environment_check
 from zpala.diagnostics.environment_check import examine
-from zpala.diagnostics.environment_report import EnvironmentReport
+from zpala.diagnostics.environment_report import EnvironmentCheckReport
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping import preflight
 from zpala.environments.stepping.pool import PoolOptions
@@ -36,7 +36,7 @@ def _not_installed() -> Iterator[None]:
     del gymnasium.registry["NotInstalled-v0"]
 
 
-def check(env_id: str, steps: int = 800, num_envs: int = 4, **settings: Any) -> EnvironmentReport:
+def check(env_id: str, steps: int = 800, num_envs: int = 4, **settings: Any) -> EnvironmentCheckReport:
     """Runs in this process, unless ``settings`` have ``workers``."""
     config = EnvironmentConfig(id=env_id, num_envs=num_envs, **{"workers": 0, **settings})
     return examine(config, steps, in_process="workers" not in settings)
@@ -205,7 +205,7 @@ def test_it_says_that_it_has_seen_no_end_unless_it_waits_for_one(monkeypatch: py
     assert (hurried.warnings, hurried.verdict()) == ([], "usable       yes, as far as it was checked")
     assert "none came within 2 steps. --episode" in hurried.not_checked[0]
 
-    def patient(name: str) -> EnvironmentReport:
+    def patient(name: str) -> EnvironmentCheckReport:
         return examine(EnvironmentConfig(id=f"{BROKEN}:{name}", workers=0), episode=True, in_process=True)
 
     whole = patient("BothEnds")

@@ -26,7 +26,7 @@ from zpala.environments.stepping.actor_threads import ActiveEnvCall, ActorRuntim
 from zpala.environments.stepping.crashes import Crash
 from zpala.environments.stepping.env_runner import EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
 from zpala.environments.stepping.timeouts import EnvCallKind, EnvCallTimeouts
-from zpala.rl.rollout import StepOutputs
+from zpala.rl.rollout import EnvStepOutputs
 
 ACTIONS = 7  # The right action is the observation modulo this number.
 AGENTS = ("stays", "returns", "appears")
@@ -163,10 +163,10 @@ class SimulatedActor:
         self._problem = ""
         self._reply = RunnerReply.empty(job)
         self._send_progress: Callable[[], None] = lambda: None
-        self._worker_row: StepOutputs | None = None
+        self._worker_row: EnvStepOutputs | None = None
         self._stepping: int | None = None
 
-    def send(self, request: RunnerRequest, row: StepOutputs | None) -> None:
+    def send(self, request: RunnerRequest, row: EnvStepOutputs | None) -> None:
         assert not self._timeline, "the actor is busy"
         self._work = self._serve(request, row)
         self._resume()
@@ -210,7 +210,7 @@ class SimulatedActor:
         next(self._work, None)
         self.catch_up()
 
-    def _serve(self, request: RunnerRequest, row: StepOutputs | None) -> Iterator[None]:
+    def _serve(self, request: RunnerRequest, row: EnvStepOutputs | None) -> Iterator[None]:
         if self._is_spoilt:
             yield from self._close()
         self._runner = env_runner = self._runner or EnvRunner(self.job, self._announce)
@@ -232,8 +232,8 @@ class SimulatedActor:
             crash.ended_worker or self.job.simulators == 1 for crash in self._reply.crashes
         )
 
-    def _copy_results(self, reply: RunnerReply, row: StepOutputs | None) -> None:
-        """Passes on the content of a worker's ``WorkerMessage``."""
+    def _copy_results(self, reply: RunnerReply, row: EnvStepOutputs | None) -> None:
+        """Passes on the content of a worker's ``WorkerReply``."""
         self._reply = RunnerReply(*(copy(getattr(reply, part.name)) for part in fields(reply)))
         if self._stepping is not None and row is not None and self._worker_row is not None:
             width = len(row.valid) // self.job.simulators

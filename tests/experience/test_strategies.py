@@ -15,7 +15,7 @@ from zpala.experience.strategies.pending_steps import ALL_SLOTS, ConsumerOffsets
 from zpala.experience.strategies.shared_batch import POLICY_AGE_MAX, SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.strategies.sharing import RoundDecision, SharingStrategy
-from zpala.experience.strategies.strategy import BatchingSettings, GossipLink, Strategy
+from zpala.experience.strategies.strategy import BatchRoundSettings, GossipLink, Strategy
 from zpala.gossip import codec
 from zpala.gossip.events import ClusterView
 from zpala.gossip.messages import COUNT_MAX, BatchRoundEntry, BatchRoundStatus, ExperienceLogDigest, ExperienceLogId
@@ -23,7 +23,7 @@ from zpala.gossip.messages import COUNT_MAX, BatchRoundEntry, BatchRoundStatus, 
 SIZE = 4
 BUDGET = 10**6
 WAIT_S = 5.0
-ROUND_SETTINGS = BatchingSettings(num_steps=SIZE, slots=1, shortest=1, size_max=100, wait_s=WAIT_S)
+ROUND_SETTINGS = BatchRoundSettings(num_steps=SIZE, slots=1, shortest=1, size_max=100, wait_s=WAIT_S)
 OWN, PEER, GONE = ExperienceLogId(1, 1), ExperienceLogId(0, 1), ExperienceLogId(2, 1)
 
 

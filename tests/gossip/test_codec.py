@@ -46,13 +46,13 @@ SAMPLES: list[m.Message] = [
     ),
     m.Heartbeat(session=SESSION, run_id=RUN_ID, reported_state=REPORTED_STATE, processes=DIGEST),
     m.ExchangeOffer(session=SESSION, xid=XID, version=4711),
-    m.StateRequest(session=SESSION, state_id=5, part=1),
+    m.TrainingStateRequest(session=SESSION, state_id=5, part=1),
     m.Welcome(session=SESSION, node="[::1]:5670", rank=0, incarnation=8, run_id=b"", reported_state=REPORTED_STATE),
     m.Reject(code="config_mismatch", field="seed", mine="1", yours="2", fatal=True, known_incarnation=8),
     m.ExchangeData(session=SESSION, xid=XID, version=4711, checksum=0xFEDCBA9876543210),
     m.ExchangeDone(session=SESSION, xid=XID, reason="busy"),
     m.Leave(session=SESSION, reason="budget"),
-    m.StateData(
+    m.TrainingStateData(
         session=SESSION,
         state_id=5,
         part=1,
@@ -68,14 +68,14 @@ SAMPLES: list[m.Message] = [
     m.TransitionsRequest(session=SESSION, log=LOG, first=7),
     m.TransitionsData(session=SESSION, log=LOG, first=7, checksum=3),
     m.StatusQuery(),
-    m.Stop(node="n1"),
+    m.StopNodeRequest(node="n1"),
     m.Status(
         node="n1",
         rank=1,
         run_id=b"12345678",
         config_fingerprint={"seed": "1"},
         reported_state=REPORTED_STATE,
-        peers=(m.PeerStatus(0, "alive", averaged=True),),
+        peers=(m.PeerStatusEntry(0, "alive", averaged=True),),
         isolation="has not averaged",
         returns={"charts/cluster_crashed_share": 0.5},
     ),
@@ -123,8 +123,8 @@ def test_every_message_has_a_sample() -> None:
 
 def test_hand_worked_frame() -> None:
     frame = b"ZPA1\x0f\x04\x84" + b"\xa7session\x05" + b"\xa8state_id\x00" + b"\xa4part\x01" + b"\xaaage_max_ms\x00"
-    assert encode(m.StateRequest(session=5, part=1)) == frame
-    assert decode_up(frame) == m.StateRequest(session=5, part=1)
+    assert encode(m.TrainingStateRequest(session=5, part=1)) == frame
+    assert decode_up(frame) == m.TrainingStateRequest(session=5, part=1)
 
 
 def test_numpy_numbers_become_plain_ones() -> None:
@@ -218,7 +218,7 @@ EDGES: list[tuple[str, m.Message, m.Message]] = [
     ),
     ("ExchangeOffer.version", changed(OFFER, version=0), changed(OFFER, version=-1)),
     ("Heartbeat", changed(HEARTBEAT, processes=64 * DIGEST[:1]), changed(HEARTBEAT, processes=65 * DIGEST[:1])),
-    ("StateData.part", changed(STATE, part=15), changed(STATE, part=16)),
+    ("TrainingStateData.part", changed(STATE, part=15), changed(STATE, part=16)),
     ("Reject.mine", changed(REJECT, mine="d"), changed(REJECT, mine="\x1b[31m")),
 ]
 

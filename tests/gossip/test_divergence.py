@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from tests.sim.cluster import VirtualCluster
-from zpala.gossip.messages import StateData
+from zpala.gossip.messages import TrainingStateData
 from zpala.gossip.phases import Phase
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 from zpala.gossip.snapshots import MAX_DISTANCE
@@ -211,7 +211,7 @@ def test_damaged_parts_are_never_installed_and_not_requested_after_three() -> No
 
     def corrupt(source: int, target: int, message: Any, content: Any) -> Any:
         nonlocal damaged
-        if isinstance(message, StateData) and damaged < 3:
+        if isinstance(message, TrainingStateData) and damaged < 3:
             damaged += 1
             content.view(np.uint8)[3] ^= 0x40
         return content

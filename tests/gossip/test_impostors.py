@@ -8,9 +8,9 @@ import pytest
 
 from tests.gossip.test_protocol import ALONE, alone_with_a_session, fatals, hello, make, of_type
 from zpala.gossip.codec import encode
-from zpala.gossip.events import SendRequest, Terminate, WriteLogLine
+from zpala.gossip.events import SendRequest, TerminateProcess, WriteLogLine
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.messages import Heartbeat, Reject, StateRequest, Stop, UpMessage, Welcome
+from zpala.gossip.messages import Heartbeat, Reject, StopNodeRequest, TrainingStateRequest, UpMessage, Welcome
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.session_handshake import INCARNATION_MAX, WARNINGS_MAX
 
@@ -95,7 +95,7 @@ def test_a_session_is_of_no_use_to_another_key() -> None:
     before = state(protocol)
     messages: list[UpMessage] = [
         Heartbeat(session=welcome.session, run_id=b"", reported_state=ALONE),
-        StateRequest(session=welcome.session),
+        TrainingStateRequest(session=welcome.session),
     ]
     for message in messages:
         for key in (KEYS[2], None):
@@ -109,11 +109,11 @@ def test_a_session_is_of_no_use_to_another_key() -> None:
 def test_only_keys_of_hosts_txt_may_stop_a_node() -> None:
     protocol = keyed(stoppable=True)
     for key in ("f" * 64, None):
-        actions = protocol.on_up(b"x", Stop(node="n0"), 0.1, key)
+        actions = protocol.on_up(b"x", StopNodeRequest(node="n0"), 0.1, key)
         assert of_type(actions, Reject)
-        assert Terminate() not in actions
-    actions = protocol.on_up(b"x", Stop(node="n0"), 0.2, KEYS[2])
-    assert Terminate() in actions
+        assert TerminateProcess() not in actions
+    actions = protocol.on_up(b"x", StopNodeRequest(node="n0"), 0.2, KEYS[2])
+    assert TerminateProcess() in actions
     assert warnings(actions) == ["zpala stop with the key of n2 ends this node"]
 
 

@@ -15,13 +15,13 @@ from zpala.gossip.codec import encode
 from zpala.gossip.events import (
     ClusterView,
     ExitWithError,
-    Payload,
+    NextSnapshotBuffer,
+    PayloadRef,
     SendReply,
     SendRequest,
-    SnapshotBufferLent,
     SnapshotPublished,
     StateCaptured,
-    Terminate,
+    TerminateProcess,
     ToLearner,
     WriteLogLine,
 )
@@ -39,11 +39,11 @@ from zpala.gossip.messages import (
     ProcessProgress,
     Reject,
     ReportedState,
-    StateData,
-    StateRequest,
     Status,
     StatusQuery,
-    Stop,
+    StopNodeRequest,
+    TrainingStateData,
+    TrainingStateRequest,
     Welcome,
 )
 from zpala.gossip.partners import BURST_S, DEBT_S, OfferRateLimit
@@ -175,9 +175,9 @@ def test_a_phase_of_a_later_version_is_no_error() -> None:
 
 def test_an_unknown_session_is_rejected() -> None:
     protocol = make()
-    assert of_type(protocol.on_up(b"x", StateRequest(session=1), 0.1), Reject) == [Reject(code="no_session")]
+    assert of_type(protocol.on_up(b"x", TrainingStateRequest(session=1), 0.1), Reject) == [Reject(code="no_session")]
     protocol.on_up(b"x", hello(), 0.2)
-    assert of_type(protocol.on_up(b"x", StateRequest(session=1), 0.3), Reject) == [Reject(code="no_session")]
+    assert of_type(protocol.on_up(b"x", TrainingStateRequest(session=1), 0.3), Reject) == [Reject(code="no_session")]
     assert protocol.metrics()["no_session"] == 2
 
 
@@ -330,7 +330,9 @@ def test_unrequested_payloads_are_ignored() -> None:
     assert [done.reason for done in of_type(protocol.on_down(1, data, payload, 0.7), ExchangeDone)] == ["late"]
     protocol.on_down(
         1,
-        StateData(session=5, state_id=1, part=0, checksum=0, run_id=b"", version=1, optimizer_steps=0, processes=()),
+        TrainingStateData(
+            session=5, state_id=1, part=0, checksum=0, run_id=b"", version=1, optimizer_steps=0, processes=()
+        ),
         payload,
         0.8,
     )
@@ -440,14 +442,14 @@ def test_stop_ends_the_process_once_in_any_phase_before_the_end() -> None:
     waiting, (running, _) = make(stoppable=True), alone_with_a_session(stoppable=True)
     for protocol in (waiting, running):
         phase = protocol.phase
-        answers = [protocol.on_up(b"z", Stop(node="n0"), 0.6) for _ in range(3)]
+        answers = [protocol.on_up(b"z", StopNodeRequest(node="n0"), 0.6) for _ in range(3)]
         assert [of_type(answer, Status)[0].reported_state.phase for answer in answers] == [phase] * 3
-        assert [Terminate() in answer for answer in answers] == [True, False, False]
+        assert [TerminateProcess() in answer for answer in answers] == [True, False, False]
     finished, _ = alone_with_a_session(stoppable=True)
     finished.on_finished("budget", 0.6)
-    actions = finished.on_up(b"z", Stop(node="n0"), 0.7)
+    actions = finished.on_up(b"z", StopNodeRequest(node="n0"), 0.7)
     assert of_type(actions, Status)[0].reported_state.phase == "finished"
-    assert Terminate() not in actions, "its exit status stays 0"
+    assert TerminateProcess() not in actions, "its exit status stays 0"
 
 
 def test_stop_is_rejected_for_another_node_and_by_other_programs() -> None:
@@ -455,16 +457,18 @@ def test_stop_is_rejected_for_another_node_and_by_other_programs() -> None:
         (make(stoppable=True), "n1", "this is n0, not n1"),
         (make(), "n0", "part of another program"),
     ):
-        actions = protocol.on_up(b"z", Stop(node=name), 0.1)
+        actions = protocol.on_up(b"z", StopNodeRequest(node=name), 0.1)
         assert reason in of_type(actions, Reject)[0].mine
-        assert Terminate() not in actions
+        assert TerminateProcess() not in actions
         assert protocol.metrics()["stops_rejected"] == 1
 
 
 def test_stop_of_another_run_is_rejected() -> None:
     protocol, _ = alone_with_a_session(stoppable=True)
-    assert "another run" in of_type(protocol.on_up(b"z", Stop(node="n0", run=b"another."), 0.6), Reject)[0].mine
-    assert Terminate() in protocol.on_up(b"z", Stop(node="n0", run=protocol.run_id), 0.6)
+    assert (
+        "another run" in of_type(protocol.on_up(b"z", StopNodeRequest(node="n0", run=b"another."), 0.6), Reject)[0].mine
+    )
+    assert TerminateProcess() in protocol.on_up(b"z", StopNodeRequest(node="n0", run=protocol.run_id), 0.6)
 
 
 def test_slow_updates_are_averaged_less_often() -> None:
@@ -547,14 +551,14 @@ def test_after_a_fatal_error_nothing_is_done() -> None:
     assert protocol.deadline() == math.inf
     assert protocol.on_timer(100.0) == []
     assert protocol.on_up(b"x", hello(), 101.0) == []
-    assert protocol.on_up(b"x", StateRequest(session=session), 102.0) == []
+    assert protocol.on_up(b"x", TrainingStateRequest(session=session), 102.0) == []
 
 
 def test_payload_arrays_are_the_callers() -> None:
     buffers, parts = vectors(BUFFERS_MIN), {"parameters": vectors(1)[0], "slot": vectors(1)[0]}
     protocol = make(memory=TransferBuffers(schema_of(NUMEL), buffers, parts))
-    assert protocol.payload_bytes(Payload("buffer", 3)).obj is buffers[3]
-    assert protocol.payload_bytes(Payload("state", 1)).obj is parts["slot"]
+    assert protocol.payload_bytes(PayloadRef("buffer", 3)).obj is buffers[3]
+    assert protocol.payload_bytes(PayloadRef("state", 1)).obj is parts["slot"]
 
 
 def test_the_learner_gets_another_buffer_for_every_snapshot() -> None:
@@ -563,7 +567,7 @@ def test_the_learner_gets_another_buffer_for_every_snapshot() -> None:
     for version in range(1, 20):
         published = protocol._lent
         actions = update(protocol, version, 0.5 + version)
-        assert ToLearner(SnapshotBufferLent(buffer=protocol._lent)) in actions
+        assert ToLearner(NextSnapshotBuffer(buffer=protocol._lent)) in actions
         assert protocol._lent != published
     with pytest.raises(ValueError, match=f"buffer {published}, which was not lent"):
         protocol.on_published(

@@ -14,7 +14,7 @@ from tests.sim.cluster import VirtualCluster, ring
 from tests.sim.node import SimulatedNode
 from zpala.gossip.events import StateCaptured
 from zpala.gossip.membership import Member
-from zpala.gossip.messages import Hello, ProcessProgress, ReportedState, StateData, Welcome
+from zpala.gossip.messages import Hello, ProcessProgress, ReportedState, TrainingStateData, Welcome
 from zpala.gossip.phases import Phase
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.startup import leads, run_to_join
@@ -267,11 +267,11 @@ def test_without_gossip_nodes_form_the_run_and_never_average() -> None:
 
 @pytest.mark.slow
 def test_all_nodes_get_the_first_state_although_the_run_begins_before_their_last_connection() -> None:
-    states: list[StateData] = []
+    states: list[TrainingStateData] = []
     late_handshakes: list[Hello | Welcome] = []
 
     def record(source: int, target: int, message: object) -> bool:
-        if isinstance(message, StateData):
+        if isinstance(message, TrainingStateData):
             states.append(message)
         elif isinstance(message, Hello | Welcome) and message.reported_state.version > 0:
             late_handshakes.append(message)

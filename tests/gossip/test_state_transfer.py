@@ -10,7 +10,7 @@ import pytest
 
 from tests.sim.cluster import VirtualCluster
 from zpala.averaging.connection import JOIN_MARGIN_S
-from zpala.gossip.messages import StateData
+from zpala.gossip.messages import TrainingStateData
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.state_transfer import FRESH_S
 
@@ -128,7 +128,7 @@ def test_a_node_that_starts_over_does_not_wait_for_its_own_transfer() -> None:
     cluster = running(1, late=1, settings=GossipSettings(wait_for=1))
 
     def interrupt(source: int, target: int, message: Any) -> bool:
-        if isinstance(message, StateData) and not cluster.network.resets:
+        if isinstance(message, TrainingStateData) and not cluster.network.resets:
             cluster.later(0.0, cluster.network.partition, None, [0], [1])
             cluster.later(FRESH_S, cluster.network.heal, None)
             return True
@@ -143,10 +143,10 @@ def test_after_an_interrupted_transfer_a_node_gets_the_present_state() -> None:
     cluster = running(1, late=1, settings=GossipSettings(wait_for=1), drift=0.02)
     donor, late = cluster.nodes
     cluster.network.drop = lambda source, target, message: (
-        type(message).__name__ == "StateRequest" and message.part == 1
+        type(message).__name__ == "TrainingStateRequest" and message.part == 1
     )
     late.run()
-    assert cluster.run(5.0, lambda: cluster.network.sent["StateData"] > 0 and cluster.network.resets > 0)
+    assert cluster.run(5.0, lambda: cluster.network.sent["TrainingStateData"] > 0 and cluster.network.resets > 0)
     cluster.kill(1)
     assert len(donor.protocol._donor._transfers) == 1  # it was broken off
     captured_at = cluster.now
@@ -164,7 +164,7 @@ def test_a_donor_that_dies_in_the_middle_is_replaced_by_the_next() -> None:
     late = cluster.nodes[3]
     late.run()
     assert cluster.run(
-        5.0, lambda: cluster.network.sent["StateRequest"] > 0 and late.protocol._joiner.donor is not None
+        5.0, lambda: cluster.network.sent["TrainingStateRequest"] > 0 and late.protocol._joiner.donor is not None
     )
     donor = late.protocol._joiner.donor
     assert donor is not None
@@ -182,7 +182,7 @@ def test_a_damaged_part_is_rejected_and_the_next_donor_asked(part: int) -> None:
 
     def corrupt(source: int, target: int, message: Any, content: Any) -> Any:
         nonlocal damaged
-        if type(message).__name__ == "StateData" and message.part == part and not damaged:
+        if type(message).__name__ == "TrainingStateData" and message.part == part and not damaged:
             damaged += 1
             content.view(np.uint8)[3] ^= 0x40
         return content
@@ -202,7 +202,7 @@ def test_a_state_of_another_run_is_rejected() -> None:
     joiner = cluster.nodes[1].protocol._joiner
     original = joiner.on_data
 
-    def on_data(member: Any, message: StateData, payload: memoryview | None, now: float) -> None:
+    def on_data(member: Any, message: TrainingStateData, payload: memoryview | None, now: float) -> None:
         original(member, dataclasses.replace(message, run_id=b"12345678"), payload, now)
 
     joiner.on_data = on_data  # type: ignore[method-assign]
@@ -231,16 +231,16 @@ def test_a_part_that_is_lost_with_its_connection_is_fetched_again_from_the_same_
 
     def drop(source: int, target: int, message: Any) -> bool:
         nonlocal left
-        lost = left > 0 and isinstance(message, StateData) and message.part == part
+        lost = left > 0 and isinstance(message, TrainingStateData) and message.part == part
         left -= lost
         return lost
 
     cluster.network.drop = drop
-    late, sent = cluster.nodes[3], cluster.network.sent["StateData"]
+    late, sent = cluster.nodes[3], cluster.network.sent["TrainingStateData"]
     joined(cluster, 3, within_s=15.0)
     assert left == 0
     assert late.protocol.metrics()["adoption_failures"] == 0
-    assert cluster.network.sent["StateData"] == sent + 3 + 2, "and what was already here is not fetched again"
+    assert cluster.network.sent["TrainingStateData"] == sent + 3 + 2, "and what was already here is not fetched again"
     assert late.learner.slot[0] == 10.0
 
 

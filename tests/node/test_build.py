@@ -21,7 +21,7 @@ from zpala.gossip.messages import ENTRIES_SENT_MAX, WORD_MAX
 from zpala.node.setup.build import check_parts, config_fingerprint, create_algorithm
 from zpala.node.setup.experience_log import open_log
 from zpala.node.setup.preflight import check_environment
-from zpala.node.state.averaged_model import NodeAveragedModel
+from zpala.node.state.averaged_model import TrainingStateAdapter
 from zpala.node.state.training_state import TrainingState
 from zpala.rl.algorithm_lookup import ALGORITHMS
 from zpala.rl.learning.algorithm import learn_from
@@ -54,7 +54,7 @@ def agreed(name: str = "a2c", **settings: dict[str, object]) -> dict[str, str]:
     config = load_config(None, {"algorithm.name": name, **given})
     spec = specification(config.environment)
     algorithm = create_algorithm(config, spec, 0, torch.device("cpu"))
-    schema = NodeAveragedModel(TrainingState(algorithm)).schema
+    schema = TrainingStateAdapter(TrainingState(algorithm)).schema
     strategy = open_log(config, spec, algorithm, slots=config.environment.num_envs).strategy
     hosts = parse_hosts(HOSTS, "hosts.txt")
     return dict(config_fingerprint(config, spec, algorithm.network, schema, hosts, load_topology("full", 2), strategy))

@@ -30,10 +30,10 @@ from zpala.node.loop.peer_link import NodeGossipLink
 from zpala.node.loop.updates import Updater, _save_batch
 from zpala.node.setup.build import build_collector, create_algorithm
 from zpala.node.setup.experience_log import open_log
-from zpala.node.state.averaged_model import NodeAveragedModel
+from zpala.node.state.averaged_model import TrainingStateAdapter
 from zpala.rl.rollout import Rollout
 from zpala.rl.seeding import environment_seeds
-from zpala.system.threads import ThreadSupervisor
+from zpala.system.threads import ThreadErrorCollector
 from zpala.transport.rank_claim import claim_rank
 from zpala.transport.topology_files import load_topology
 
@@ -76,7 +76,7 @@ class Node:
         state = State(self.config, algorithm, log.strategy)
         updates = Updater(algorithm, state.report, self.folder)
         collector = build_collector(self.config, updates, log, len(self.hosts))
-        supervisor = ThreadSupervisor()
+        supervisor = ThreadErrorCollector()
         claim = claim_rank(self.hosts, name=self.hosts.hosts[self.rank].name)
 
         def interrupted() -> bool:
@@ -98,7 +98,7 @@ class Node:
             ClusterSpec(self.hosts, load_topology("full", len(self.hosts)), self.config.gossip, config_fingerprint={}),
             StopConditions(self.config.run.total_env_steps),
             PriorTraining(),
-            NodeAveragedModel(state.training),
+            TrainingStateAdapter(state.training),
             ProcessHooks(supervisor, interrupted),
         )
 

@@ -25,7 +25,7 @@ from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.experience_log import open_log
-from zpala.node.state.averaged_model import NodeAveragedModel
+from zpala.node.state.averaged_model import TrainingStateAdapter
 from zpala.node.state.init_from import weights
 from zpala.node.state.restore import restore
 from zpala.node.state.saver import content_of
@@ -33,7 +33,7 @@ from zpala.node.state.training_state import LoadScope
 from zpala.rl.algorithms.dqn import DQN
 from zpala.runs.checkpoints import Checkpoint, CheckpointFolder, load_checkpoint
 from zpala.runs.manifest import make_manifest
-from zpala.system.threads import ThreadSupervisor
+from zpala.system.threads import ThreadErrorCollector
 from zpala.transport.rank_claim import claim_rank
 from zpala.transport.topology_files import load_topology
 
@@ -59,7 +59,7 @@ class Node:
         self.target = algorithm._target.vector
         self.state = State(config, algorithm, open_log(config, spec, algorithm, slots=1).strategy)
         self.state.simulators.pool = self.pool
-        self.model = NodeAveragedModel(self.state.training)
+        self.model = TrainingStateAdapter(self.state.training)
 
     def statistics(self, attribute: str) -> Any:
         return next(entries[0] for name, entries in self.pool.states()[0].items() if name.endswith(attribute))
@@ -101,7 +101,7 @@ class Node:
     def saved(self, run: Path) -> Checkpoint:
         hosts = parse_hosts(f"n0 127.0.0.1:{free_ports(1)[0]}\n", "hosts.txt")
         cluster = ClusterSpec(hosts, load_topology("full", 1), self.config.gossip, config_fingerprint={})
-        control = ProcessHooks(ThreadSupervisor(), lambda: False)
+        control = ProcessHooks(ThreadErrorCollector(), lambda: False)
         with (
             closing(claim_rank(hosts, name="n0")) as claim,
             GossipConnection(

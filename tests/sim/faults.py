@@ -39,7 +39,17 @@ def reset(cluster: VirtualCluster, rng: random.Random) -> str | None:
 def lost_message(cluster: VirtualCluster, rng: random.Random) -> str | None:
     """The next few messages of one kind are lost, each with all others in transit on the connection."""
     kind, count = (
-        rng.choice(("ExchangeOffer", "ExchangeData", "ExchangeDone", "Hello", "Welcome", "StateRequest", "StateData")),
+        rng.choice(
+            (
+                "ExchangeOffer",
+                "ExchangeData",
+                "ExchangeDone",
+                "Hello",
+                "Welcome",
+                "TrainingStateRequest",
+                "TrainingStateData",
+            )
+        ),
         rng.randint(1, 6),
     )
     left = count

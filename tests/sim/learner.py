@@ -14,12 +14,12 @@ import numpy as np
 
 from zpala.gossip.events import (
     ApplyAveragingDelta,
-    CaptureState,
+    CaptureTrainingState,
     ClusterView,
     ExitWithError,
     LeftRun,
     LoadPeerState,
-    SnapshotBufferLent,
+    NextSnapshotBuffer,
     SnapshotPublished,
     StartTraining,
     StateCaptured,
@@ -64,7 +64,7 @@ class Learner:
         self._changed = False  # whether a change still waits for a snapshot
         self._reason = ""  # why it has finished; sent to the proxy after the last snapshot
         self._wait_began = 0.0
-        self._capture: CaptureState | None = None  # a request that arrived while the learner hung
+        self._capture: CaptureTrainingState | None = None  # a request that arrived while the learner hung
 
     def extra_state(self) -> bytes:
         return b""
@@ -83,7 +83,7 @@ class Learner:
             self.next_update()
         elif isinstance(event, LoadPeerState):
             self.load_peer_state(event)
-        elif isinstance(event, CaptureState):
+        elif isinstance(event, CaptureTrainingState):
             if self.state == "hung":
                 self._capture = event
                 return
@@ -96,7 +96,7 @@ class Learner:
                 extra_state=self.extra_state(),
             )
             node.do(node.protocol.on_state_captured(captured, node.cluster.now))
-        elif isinstance(event, SnapshotBufferLent):
+        elif isinstance(event, NextSnapshotBuffer):
             node.buffers[event.buffer][:] = np.nan  # a learner may write it from now on
             self._lent.append(event.buffer)
             if self._changed:

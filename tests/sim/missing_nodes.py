@@ -22,7 +22,7 @@ from multiprocessing import get_context
 import networkx
 
 from tests.sim.cluster import VirtualCluster
-from zpala.gossip.messages import ExchangeData, StateData
+from zpala.gossip.messages import ExchangeData, TrainingStateData
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 from zpala.gossip.topology import Topology
 from zpala.transport.topology_files import load_topology, shipped_topologies
@@ -114,7 +114,7 @@ class Story:
         self._check_starts()
 
     def _note_model(self, source: int, target: int, message: object) -> bool:
-        if isinstance(message, ExchangeData | StateData):
+        if isinstance(message, ExchangeData | TrainingStateData):
             self._travelled.add(frozenset({source, target}))
         return False
 

@@ -19,8 +19,8 @@ import numpy as np
 
 from tests.sim.clock import Clock
 from zpala.gossip import codec
-from zpala.gossip.events import Payload, SendReply
-from zpala.gossip.messages import DownMessage, ExchangeData, StateData, TransitionsData, UpMessage
+from zpala.gossip.events import PayloadRef, SendReply
+from zpala.gossip.messages import DownMessage, ExchangeData, TrainingStateData, TransitionsData, UpMessage
 from zpala.gossip.snapshots import Vector
 
 if TYPE_CHECKING:
@@ -236,7 +236,7 @@ class Network:
         node: SimulatedNode,
         connection: Connection,
         message: DownMessage,
-        payload: Payload,
+        payload: PayloadRef,
         array: Vector,
         before: Vector,
         lost: bool,
@@ -248,7 +248,7 @@ class Network:
         if not lost and connection.up:
             self._travel(connection, "down", array.nbytes, self._deliver_down, connection, message, content)
 
-    def _sent(self, node: SimulatedNode, payload: Payload) -> None:
+    def _sent(self, node: SimulatedNode, payload: PayloadRef) -> None:
         if node.alive:
             self._clock.give(node, node.sent, payload)
 
@@ -310,7 +310,7 @@ class Network:
             self._clock.give(source, self._receive, source, rank, message, content)
 
     def _receive(self, node: SimulatedNode, rank: int, message: DownMessage, content: Vector | None) -> None:
-        if content is not None and not isinstance(message, ExchangeData | StateData | TransitionsData):
+        if content is not None and not isinstance(message, ExchangeData | TrainingStateData | TransitionsData):
             self._violations.append(f"a payload with {message}")
         payload = None if content is None else memoryview(content.tobytes())
         node.do(node.protocol.on_down(rank, message, payload, self._clock.now))

@@ -17,7 +17,7 @@ from zpala.gossip.events import (
     Disconnect,
     ExitWithError,
     LeftRun,
-    Payload,
+    PayloadRef,
     SendReply,
     SendRequest,
     SnapshotPublished,
@@ -159,7 +159,7 @@ class SimulatedNode:
             self.timer_at = max(due, clock.now)
             clock.at(self.timer_at, self._tick, self, self.timer_at)
 
-    def sent(self, payload: Payload) -> None:
+    def sent(self, payload: PayloadRef) -> None:
         """``payload`` has been sent."""
         self.sending -= 1
         self.do(self.protocol.on_sent(payload, self.cluster.now))

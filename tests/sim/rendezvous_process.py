@@ -159,7 +159,7 @@ class KeyedProxy:
             self._perform(self.protocol.on_up(identity, message, self._clock.now, key))
 
     def _send_down(
-        self, identity: bytes, message: m.DownMessage, payload: events.Payload | None
+        self, identity: bytes, message: m.DownMessage, payload: events.PayloadRef | None
     ) -> list[events.Action]:
         now = self._clock.now
         content = None if payload is None else memoryview(bytes(self.protocol.payload_bytes(payload)))
@@ -292,10 +292,10 @@ class Process:
                 self._version = max(self._version, event.version)
                 self.proxy.call(protocol.on_state_loaded)
                 self._publish()
-            case events.CaptureState():
+            case events.CaptureTrainingState():
                 state = events.StateCaptured(state_id=event.state_id, version=self._version, optimizer_steps=0)
                 self.proxy.call(protocol.on_state_captured, state)
-            case events.SnapshotBufferLent():
+            case events.NextSnapshotBuffer():
                 self._lent.append(event.buffer)
             case events.ApplyAveragingDelta():
                 self._applied_through = event.sequence

@@ -22,7 +22,7 @@ from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.pending_steps import Batch, EncodedTransition
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
-from zpala.experience.strategies.strategy import BatchingSettings, GossipLink, Strategy
+from zpala.experience.strategies.strategy import BatchRoundSettings, GossipLink, Strategy
 from zpala.gossip.events import (
     ApplyAveragingDelta,
     ClusterView,
@@ -59,8 +59,8 @@ class Training:
     has_shared_disk: bool = False
     is_crowded: bool = False  # whether there are more simulators than the run file has, and their fragments are short
 
-    def round_settings(self, wait_s: float) -> BatchingSettings:
-        return BatchingSettings(
+    def round_settings(self, wait_s: float) -> BatchRoundSettings:
+        return BatchRoundSettings(
             num_steps=STEPS_PER_PERIOD,
             slots=min(self.slots) if self.is_crowded else sum(self.slots),
             shortest=STEPS_PER_PERIOD if self.is_crowded else 2,

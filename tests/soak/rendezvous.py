@@ -30,7 +30,7 @@ from zpala.gossip.messages import ProcessProgress
 from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
 from zpala.runs.rendezvous import Rendezvous, RendezvousListing
-from zpala.system.threads import ThreadSupervisor
+from zpala.system.threads import ThreadErrorCollector
 
 COUNTED_S = 30.0
 LIMIT_S = 300.0
@@ -68,7 +68,7 @@ def join_run(run: Path, config: Config, options: argparse.Namespace, results: An
         StopConditions(10**9),
         PriorTraining(resumed=RunStepCounts(run_id=client.run_id, rank=0, incarnation=0, counts=())),
         VectorModel(torch.ones(4)),
-        ProcessHooks(ThreadSupervisor()),
+        ProcessHooks(ThreadErrorCollector()),
     )
     with connection:
         client.connect(connection.proxy)

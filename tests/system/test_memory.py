@@ -13,7 +13,7 @@ import pytest
 
 from tests.waiting import LIMIT_S
 from zpala.system import memory
-from zpala.system.memory import POLL_INTERVAL_S, MemoryLimit, free_bytes, total_bytes, used_bytes
+from zpala.system.memory import POLL_INTERVAL_S, MemoryLimitCheck, free_bytes, total_bytes, used_bytes
 
 TOTAL = total_bytes(Path("/nowhere"))
 
@@ -54,7 +54,7 @@ def test_a_process_that_grows_is_warned_of_once_and_then_is_too_big(
 ) -> None:
     used = [100, 170, 180, 201, 0]
     monkeypatch.setattr(memory, "used_bytes", lambda: 10**6 * used.pop(0))
-    limit = MemoryLimit(200, available=1)
+    limit = MemoryLimitCheck(200, available=1)
     assert [limit.exceeded(look * POLL_INTERVAL_S) for look in range(5)] == [False, False, False, True, True]
     assert [message.split(";")[0] for message in caplog.messages] == [
         "this node's memory is 170 MB",
@@ -103,7 +103,7 @@ def test_the_largest_nodes_stop_first_when_little_memory_is_free(
     for free, used in itertools.product((10**9 + 1, 10**9 - 1, 299 * 10**6), (3 * 10**9, 300 * 10**6)):
         monkeypatch.setattr(memory, "free_bytes", lambda free=free: free)
         monkeypatch.setattr(memory, "used_bytes", lambda used=used: used)
-        stopped.append(MemoryLimit("auto", available=10**10).exceeded(0.0))
+        stopped.append(MemoryLimitCheck("auto", available=10**10).exceeded(0.0))
     assert stopped == [False, False, True, False, True, True]
     assert (
         "all processes leave 1000 MB free on this machine or in its control group: below 1000 MB it saves"

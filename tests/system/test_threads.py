@@ -9,7 +9,7 @@ import pytest
 
 from tests.waiting import LIMIT_S
 from zpala.errors import ConfigError, Error, ExitCode
-from zpala.system.threads import BackgroundThread, ThreadSupervisor
+from zpala.system.threads import BackgroundThread, ThreadErrorCollector
 
 
 def idle(worker: BackgroundThread) -> None:
@@ -17,7 +17,7 @@ def idle(worker: BackgroundThread) -> None:
     worker.stopping.wait(LIMIT_S)
 
 
-def test_start_returns_only_after_the_body_is_ready(supervisor: ThreadSupervisor) -> None:
+def test_start_returns_only_after_the_body_is_ready(supervisor: ThreadErrorCollector) -> None:
     log: list[str] = []
 
     def body(worker: BackgroundThread) -> None:
@@ -33,7 +33,7 @@ def test_start_returns_only_after_the_body_is_ready(supervisor: ThreadSupervisor
     assert not supervisor.failures
 
 
-def test_an_exception_before_ready_is_raised_by_start_and_not_reported(supervisor: ThreadSupervisor) -> None:
+def test_an_exception_before_ready_is_raised_by_start_and_not_reported(supervisor: ThreadErrorCollector) -> None:
     def body(worker: BackgroundThread) -> None:
         raise OSError("no such device")
 
@@ -42,7 +42,7 @@ def test_an_exception_before_ready_is_raised_by_start_and_not_reported(superviso
     assert not supervisor.failures
 
 
-def test_a_thread_that_is_not_ready_in_time_is_stopped(supervisor: ThreadSupervisor) -> None:
+def test_a_thread_that_is_not_ready_in_time_is_stopped(supervisor: ThreadErrorCollector) -> None:
     stopped = threading.Event()
 
     def body(worker: BackgroundThread) -> None:
@@ -54,7 +54,7 @@ def test_a_thread_that_is_not_ready_in_time_is_stopped(supervisor: ThreadSupervi
     assert stopped.wait(LIMIT_S)
 
 
-def test_the_first_of_several_exceptions_is_kept(supervisor: ThreadSupervisor) -> None:
+def test_the_first_of_several_exceptions_is_kept(supervisor: ThreadErrorCollector) -> None:
     supervisor.report(Error("actor 2"))
     supervisor.report(Error("actor 1"))
     with pytest.raises(Error, match="actor 2"):
@@ -65,7 +65,7 @@ def test_the_first_of_several_exceptions_is_kept(supervisor: ThreadSupervisor) -
     ("raised", "exit_code"), [(RuntimeError("broken"), ExitCode.UNEXPECTED), (ConfigError("broken"), ExitCode.USAGE)]
 )
 def test_a_failure_has_the_exit_status_of_its_exception(
-    supervisor: ThreadSupervisor, raised: Exception, exit_code: ExitCode
+    supervisor: ThreadErrorCollector, raised: Exception, exit_code: ExitCode
 ) -> None:
     def body(worker: BackgroundThread) -> None:
         worker.ready()
@@ -80,7 +80,7 @@ def test_a_failure_has_the_exit_status_of_its_exception(
     assert caught.value.__cause__ is raised
 
 
-def test_a_thread_that_ends_unasked_is_a_failure(supervisor: ThreadSupervisor) -> None:
+def test_a_thread_that_ends_unasked_is_a_failure(supervisor: ThreadErrorCollector) -> None:
     worker = BackgroundThread("quitter", BackgroundThread.ready, supervisor)
     worker.start()
     worker.join()
@@ -88,7 +88,7 @@ def test_a_thread_that_ends_unasked_is_a_failure(supervisor: ThreadSupervisor) -
         supervisor.raise_if_failed()
 
 
-def test_a_thread_that_does_not_stop_is_left_behind(supervisor: ThreadSupervisor) -> None:
+def test_a_thread_that_does_not_stop_is_left_behind(supervisor: ThreadErrorCollector) -> None:
     release = threading.Event()
 
     def deaf(worker: BackgroundThread) -> None:

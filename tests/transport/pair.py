@@ -26,7 +26,7 @@ from zpala.gossip.protocol_arguments import (
 )
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import Vector
-from zpala.system.threads import ThreadSupervisor
+from zpala.system.threads import ThreadErrorCollector
 from zpala.transport import sockets
 from zpala.transport.keys import SecretKey
 from zpala.transport.proxy_thread import Proxy
@@ -75,7 +75,7 @@ class PlayedLearner:
                     self.deltas += 1
                     if self._drift and not self._finish_reason:
                         self.learn(self._drift)
-                case events.CaptureState(state_id=state_id):
+                case events.CaptureTrainingState(state_id=state_id):
                     self._state[:] = self.model
                     captured = events.StateCaptured(state_id=state_id, version=self._version, optimizer_steps=0)
                     self.proxy.call(self.protocol.on_state_captured, captured)
@@ -90,7 +90,7 @@ class PlayedLearner:
                     pytest.fail(text)
                 case events.ClusterView():
                     self.view = message
-                case events.SnapshotBufferLent(buffer=buffer):
+                case events.NextSnapshotBuffer(buffer=buffer):
                     self._lent.append(buffer)
         if self._running and self._lent and self._published_through < self._version:
             self._publish()
@@ -144,7 +144,7 @@ class Pair:
         drift: float = 0.0,
         **settings: object,
     ) -> None:
-        self.supervisor = ThreadSupervisor()
+        self.supervisor = ThreadErrorCollector()
         listeners = [sockets.listening_socket("127.0.0.1", 0) for _ in range(2)]
         self.ports = [int(listener.getsockname()[1]) for listener in listeners]
         addresses = [*(("127.0.0.1", port) for port in self.ports), *others]

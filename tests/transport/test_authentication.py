@@ -185,7 +185,7 @@ def test_twenty_impostors_do_not_disturb_the_real_ones(
         reject = codec.decode_down(receive(insider)[0])
         assert isinstance(reject, m.Reject)
         assert (reject.code, reject.yours) == ("key", siege.keys[2].public)
-        insider.send(codec.encode(m.StateRequest(session=1)))
+        insider.send(codec.encode(m.TrainingStateRequest(session=1)))
         siege.pair.run_until(lambda insider=insider: insider.poll(0))  # type: ignore[misc]
         assert codec.decode_down(receive(insider)[0]) == m.Reject(code="no_session")
     siege.pair.run_until(lambda: siege.pair.learners[0].proxy.rejections.keys_denied == 10)

@@ -147,7 +147,7 @@ def test_a_peer_that_goes_in_the_middle_changes_no_node(pair: Pair, server: RawS
 # ---- invalid frames to a ROUTER
 
 
-REQUEST = codec.encode(m.StateRequest(session=1))
+REQUEST = codec.encode(m.TrainingStateRequest(session=1))
 VERSION = codec.VERSION.to_bytes(1, "big")
 INVALID: list[tuple[list[bytes], str]] = [
     ([b"ZPA2" + VERSION + b"\x01\x80"], "magic: "),
@@ -195,9 +195,9 @@ def honest_frames(pair: Pair, session: int) -> list[bytes]:
         ),
         m.Heartbeat(session=session, run_id=b"", reported_state=reported_state),
         m.ExchangeOffer(session=session, xid=XID, version=1),
-        m.StateRequest(session=session, state_id=1, part=1),
+        m.TrainingStateRequest(session=session, state_id=1, part=1),
         m.StatusQuery(),
-        m.Stop(node=pair.hosts[0].name),
+        m.StopNodeRequest(node=pair.hosts[0].name),
     ]
     return [codec.encode(message) for message in said]
 
@@ -315,7 +315,7 @@ def down_frames(session: int) -> list[bytes]:
         m.Reject(code="bad_message", mine="fuzz"),
         m.ExchangeData(session=session, xid=XID, version=1, checksum=7),
         m.ExchangeDone(session=session, xid=XID, reason="busy"),
-        m.StateData(
+        m.TrainingStateData(
             session=session, state_id=1, part=0, checksum=7, run_id=b"", version=1, optimizer_steps=0, processes=()
         ),
         m.Leave(session=session, reason="end"),

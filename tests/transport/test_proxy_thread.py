@@ -20,11 +20,11 @@ from tests.waiting import LIMIT_S, wait_until
 from zpala.errors import Error
 from zpala.gossip import codec, events
 from zpala.gossip import messages as m
-from zpala.gossip.events import Action, Connect, Disconnect, Payload, SendReply, SendRequest, ToLearner, WriteLogLine
+from zpala.gossip.events import Action, Connect, Disconnect, PayloadRef, SendReply, SendRequest, ToLearner, WriteLogLine
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.snapshots import Vector
-from zpala.system.threads import ThreadSupervisor
+from zpala.system.threads import ThreadErrorCollector
 from zpala.transport import sockets
 from zpala.transport.proxy_thread import Proxy
 from zpala.transport.rank_claim import RankClaim
@@ -33,11 +33,11 @@ from zpala.transport.sockets import Socket
 NUMEL = 100_000
 XID = m.ExchangeId(0, 1, 2)
 HELLO = m.Hello(node="a", rank=0, incarnation=1, reported_state=m.ReportedState(phase="waiting"))
-REQUEST = m.StateRequest(session=7)
+REQUEST = m.TrainingStateRequest(session=7)
 DONE = m.ExchangeDone(session=7, xid=XID, reason="busy")
 LEAVE = m.Leave(session=7, reason="end")
 DATA = m.ExchangeData(session=7, xid=XID, version=1, checksum=0)
-BUFFER = Payload("buffer", 0)
+BUFFER = PayloadRef("buffer", 0)
 Event = tuple[Any, ...]
 
 
@@ -87,7 +87,7 @@ class Script(Protocol):
     def on_link_lost(self, link: bytes | None, rank: int | None, now: float) -> list[Action]:
         return self._note("link lost", link, rank)
 
-    def on_sent(self, payload: Payload, now: float) -> list[Action]:
+    def on_sent(self, payload: PayloadRef, now: float) -> list[Action]:
         return self._note("sent", payload)
 
     def on_cost(self, seconds: float, now: float) -> list[Action]:
@@ -112,7 +112,7 @@ class Script(Protocol):
     def on_stop(self, now: float) -> list[Action]:
         return self._note("stop") or [ToLearner(events.LeftRun(reason="leave"))]
 
-    def payload_bytes(self, payload: Payload) -> memoryview:
+    def payload_bytes(self, payload: PayloadRef) -> memoryview:
         return self.array.data.cast("B")
 
 
@@ -122,7 +122,7 @@ class Stage:
     Lines 0 and 1 of hosts.txt are the proxy and a peer.
     """
 
-    def __init__(self, supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket]) -> None:
+    def __init__(self, supervisor: ThreadErrorCollector, open_socket: Callable[[int], Socket]) -> None:
         self.script = Script()
         self._open_socket = open_socket
         listener = sockets.listening_socket("127.0.0.1", 0)
@@ -158,7 +158,7 @@ class Stage:
 
 
 @pytest.fixture
-def stage(supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket]) -> Iterator[Stage]:
+def stage(supervisor: ThreadErrorCollector, open_socket: Callable[[int], Socket]) -> Iterator[Stage]:
     made = Stage(supervisor, open_socket)
     yield made
     made.proxy.stop()
@@ -185,15 +185,15 @@ def test_actions_are_carried_out_in_order_and_what_they_cause_comes_after(stage:
     stage.script.answers["up"] = lambda link, message: [
         SendRequest(9, REQUEST),  # nobody was dialled: the link is lost
         SendReply(link, DONE),
-        ToLearner(events.CaptureState(state_id=1)),
+        ToLearner(events.CaptureTrainingState(state_id=1)),
     ]
-    stage.script.answers["link lost"] = lambda link, rank: [ToLearner(events.CaptureState(state_id=2))]
+    stage.script.answers["link lost"] = lambda link, rank: [ToLearner(events.CaptureTrainingState(state_id=2))]
     stage.start()
     peer = stage.dealer()
     peer.send(codec.encode(REQUEST))
     assert codec.decode_down(receive(peer)[0]) == DONE
     assert stage.script.expect("link lost") == (None, 9)
-    assert [stage.event(events.CaptureState).state_id for _ in range(2)] == [1, 2]
+    assert [stage.event(events.CaptureTrainingState).state_id for _ in range(2)] == [1, 2]
 
 
 @pytest.mark.parametrize("numel", [10, NUMEL], ids=["small", "large"])
@@ -338,7 +338,7 @@ def test_the_protocol_learns_the_cpu_time_of_the_proxy(stage: Stage) -> None:
 
 
 def test_stop_sends_leave_and_waits_until_it_is_sent(
-    supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket]
+    supervisor: ThreadErrorCollector, open_socket: Callable[[int], Socket]
 ) -> None:
     """The protocol may need some time to end an exchange before it leaves; its last words still go out."""
     stage = Stage(supervisor, open_socket)
@@ -358,7 +358,7 @@ def test_stop_sends_leave_and_waits_until_it_is_sent(
 
 
 def test_stop_has_a_limit_whatever_the_protocol_does(
-    supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket]
+    supervisor: ThreadErrorCollector, open_socket: Callable[[int], Socket]
 ) -> None:
     stage = Stage(supervisor, open_socket)
     stage.script.answers["stop"] = lambda: [WriteLogLine("info", "never done")]
@@ -368,7 +368,7 @@ def test_stop_has_a_limit_whatever_the_protocol_does(
 
 
 def test_nothing_is_left_open_by_starting_and_stopping_a_proxy(
-    supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket]
+    supervisor: ThreadErrorCollector, open_socket: Callable[[int], Socket]
 ) -> None:
     counts = []
     for _ in range(4):
@@ -395,7 +395,7 @@ def test_more_peers_than_libzmq_allows_by_default(stage: Stage) -> None:
 
 
 def test_a_connection_that_cannot_be_opened_is_reported(
-    supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket], monkeypatch: pytest.MonkeyPatch
+    supervisor: ThreadErrorCollector, open_socket: Callable[[int], Socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its half-open sockets don't keep the thread from ending."""
     stage = Stage(supervisor, open_socket)
@@ -416,7 +416,7 @@ def test_a_connection_that_cannot_be_opened_is_reported(
 
 
 def test_an_error_of_the_protocol_is_reported(
-    supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket]
+    supervisor: ThreadErrorCollector, open_socket: Callable[[int], Socket]
 ) -> None:
     stage = Stage(supervisor, open_socket)
 
@@ -432,7 +432,7 @@ def test_an_error_of_the_protocol_is_reported(
 
 
 def test_an_error_at_the_start_is_raised_there(
-    supervisor: ThreadSupervisor, open_socket: Callable[[int], Socket]
+    supervisor: ThreadErrorCollector, open_socket: Callable[[int], Socket]
 ) -> None:
     stage = Stage(supervisor, open_socket)
 

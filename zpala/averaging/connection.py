@@ -301,9 +301,9 @@ class GossipConnection:
         match event:
             case events.ApplyAveragingDelta():
                 self._buffers.deltas.append(event)
-            case events.SnapshotBufferLent():
+            case events.NextSnapshotBuffer():
                 self._buffers.lent_buffer = event.buffer
-            case events.CaptureState():
+            case events.CaptureTrainingState():
                 self._buffers.wanted_state_id = event.state_id
             case events.LoadPeerState() if not self._finished:
                 self._buffers.peer_state = event

@@ -30,7 +30,7 @@ from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.settings import GossipSettings
 from zpala.system.paths import user_path
-from zpala.system.threads import ThreadSupervisor
+from zpala.system.threads import ThreadErrorCollector
 from zpala.transport.keys import secret_keys
 from zpala.transport.peers_option import SLURM, read_hosts
 from zpala.transport.rank_claim import RankClaim, claim_rank
@@ -166,7 +166,7 @@ class Gossip:
                 StopConditions(budget=NO_END),
                 PriorTraining(version=optimizer_states.steps),
                 TrainingLoopModel(self._model, optimizer_states),
-                ProcessHooks(ThreadSupervisor()),
+                ProcessHooks(ThreadErrorCollector()),
                 hosts_file=None if str(peers).startswith(SLURM) else user_path(peers).absolute(),
             )
         except BaseException:

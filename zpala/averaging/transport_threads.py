@@ -10,7 +10,7 @@ from pathlib import Path
 from zpala.errors import Error
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.protocol_arguments import ClusterSpec
-from zpala.system.threads import BackgroundThread, ThreadSupervisor
+from zpala.system.threads import BackgroundThread, ThreadErrorCollector
 from zpala.transport.hosts_watcher import POLL_INTERVAL_S, HostsWatcher
 from zpala.transport.proxy_thread import Proxy
 from zpala.transport.rank_claim import RankClaim
@@ -21,7 +21,7 @@ from zpala.transport.sockets import DEAD_LINK_S
 class ProcessHooks:
     """The hooks by which a ``GossipConnection`` notices failures and signals, and can end its process."""
 
-    supervisor: ThreadSupervisor
+    supervisor: ThreadErrorCollector
     interrupted: Callable[[], bool] = lambda: False  # True ends any wait with ``Interrupted``.
     terminate: Callable[[], None] | None = None  # Without it, ``zpala stop`` is rejected.
 

@@ -13,7 +13,7 @@ from typing import Annotated, Any, NoReturn
 import typer
 
 from zpala.cli import checks, keys, results, status_and_stop, training
-from zpala.cli.error_handling import CommandGroup, ErrorReportingCommand
+from zpala.cli.error_handling import CommandListingGroup, ErrorReportingCommand
 from zpala.errors import ExitCode
 from zpala.system.stdio import print_result
 from zpala.version import __version__
@@ -37,7 +37,7 @@ COMMON_OPTIONS = {
 }
 
 
-class TrainingCommand(ErrorReportingCommand):
+class CommonOptionsFirstCommand(ErrorReportingCommand):
     """A command with so many options that its help shows the common ones first."""
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
@@ -50,7 +50,7 @@ class TrainingCommand(ErrorReportingCommand):
 
 def _group(summary: str, commands: Mapping[str, Callable[..., None]]) -> typer.Typer:
     group = typer.Typer(
-        cls=CommandGroup,
+        cls=CommandListingGroup,
         help=summary,
         no_args_is_help=True,
         pretty_exceptions_enable=False,
@@ -58,7 +58,9 @@ def _group(summary: str, commands: Mapping[str, Callable[..., None]]) -> typer.T
         context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     )
     for name, function in commands.items():
-        group.command(name, cls=TrainingCommand if name in COMMON_OPTIONS else ErrorReportingCommand)(function)
+        group.command(name, cls=CommonOptionsFirstCommand if name in COMMON_OPTIONS else ErrorReportingCommand)(
+            function
+        )
     return group
 
 

@@ -16,7 +16,7 @@ from zpala.errors import Error, ExitCode
 from zpala.system.stdio import print_error, separate_output
 
 
-class CommandGroup(TyperGroup):
+class CommandListingGroup(TyperGroup):
     """A group of commands that lists them all when the user names an unknown one.
 
     Typer itself only suggests a command for a misspelt name.

@@ -60,7 +60,7 @@ class BackendReport(NamedTuple):
     error: Error | None
 
 
-class ActionExecutor:
+class NodeActionExecutor:
     """Polls each of the ``backends`` in its own thread, and dispatches actions to these threads.
 
     ``observed_statuses`` has the nodes' initial statuses. ``used`` has the names of the nodes whose remote machines may

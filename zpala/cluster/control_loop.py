@@ -17,8 +17,8 @@ from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 
-from zpala.cluster.action_executor import ActionExecutor, BackendReport
-from zpala.cluster.launch_display import LaunchProgressDisplay
+from zpala.cluster.action_executor import BackendReport, NodeActionExecutor
+from zpala.cluster.launch_display import RunProgressDisplay
 from zpala.cluster.local_backend import LocalBackend
 from zpala.cluster.reconciler import (
     Action,
@@ -61,7 +61,7 @@ class ControlLoop:
         run: Path,
         backends: Sequence[LocalBackend | SshBackend | SlurmBackend],
         desired: DesiredState,
-        display: LaunchProgressDisplay,
+        display: RunProgressDisplay,
         before_action: Callable[[Action], None] = lambda action: None,
         *,
         received: list[int] | None = None,
@@ -77,7 +77,7 @@ class ControlLoop:
         self._received = [] if received is None else received  # The runs of several seeds share this list.
         self._shown_problems = dict.fromkeys(self._names, "")  # the last problem shown for each node
 
-    def run(self, loop: ActionExecutor) -> ObservedState:
+    def run(self, loop: NodeActionExecutor) -> ObservedState:
         """Performs the reconciler's actions until the action FINISH, and returns the final observed state."""
         with signals(self._received):
             for node in loop.nodes if loop.begun else ():  # They may all have ended already.

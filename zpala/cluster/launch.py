@@ -20,11 +20,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zpala.cluster.action_executor import ActionExecutor
+from zpala.cluster.action_executor import NodeActionExecutor
 from zpala.cluster.control_loop import ControlLoop, signals
 from zpala.cluster.env_preflight import EnvPreflightReport, preflight_as_job, preflight_here
 from zpala.cluster.fork_server_preload import preload_nodes
-from zpala.cluster.launch_display import LaunchProgressDisplay, zpala_executable
+from zpala.cluster.launch_display import RunProgressDisplay, zpala_executable
 from zpala.cluster.local_backend import LocalBackend
 from zpala.cluster.plan import (
     LaunchPlan,
@@ -251,7 +251,7 @@ class _Launcher:
                 ]
                 desired = DesiredState(Goal.RUN, time.monotonic(), stop_limit_s(config))
                 watch = ControlLoop(run, children, desired, display)
-                with closing(ActionExecutor(children, [ObservedNodeStatus()] * len(children))) as loop:
+                with closing(NodeActionExecutor(children, [ObservedNodeStatus()] * len(children))) as loop:
                     return LaunchResult(run, watch.summarise(watch.run(loop)))
 
     def run_on_slurm(self, configs: Sequence[Config]) -> list[LaunchResult]:
@@ -290,7 +290,7 @@ class _Launcher:
             return outcomes
 
     @contextmanager
-    def _opened(self, config: Config) -> Iterator[tuple[Invocation, Path, LaunchProgressDisplay, bool]]:
+    def _opened(self, config: Config) -> Iterator[tuple[Invocation, Path, RunProgressDisplay, bool]]:
         """Locks the run directory, and yields the ``Invocation``, that directory, the display, and a resume flag."""
         resume = self._resume
         manifest = make_manifest(config, self._preflight.spec if self._preflight else None).model_copy(
@@ -326,7 +326,7 @@ class _Launcher:
                 others = "; the other seeds don't wait for it" if self.is_on_slurm else ""
                 facts.append(f"seed {config.run.seed}{others}")
             names = [host.name for host in self._hosts]
-            display = LaunchProgressDisplay(config, run, names, own_stdout(), facts=facts, verbose=self._verbose)
+            display = RunProgressDisplay(config, run, names, own_stdout(), facts=facts, verbose=self._verbose)
             display.omit(self._warned)
             yield command, run, display, bool(resume or used_directories)
 

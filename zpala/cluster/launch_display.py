@@ -123,7 +123,7 @@ class NodeRow:
             self.row["charts/SPS"] = self.row.get("env_steps", 0) / self.row["time_s"]
 
 
-class LaunchProgressDisplay:
+class RunProgressDisplay:
     """Shows the progress of a run. Use it as a context manager around the run.
 
     ``facts`` are extra lines that ``introduce`` prints at the start. With ``verbose``, the display shows every column,
@@ -167,7 +167,7 @@ class LaunchProgressDisplay:
         self._printed_at = self._started
         self._last_printed: object = None  # the progress or states printed last, to detect repetitions
 
-    def __enter__(self) -> LaunchProgressDisplay:
+    def __enter__(self) -> RunProgressDisplay:
         for name in self.nodes:
             with suppress(FileNotFoundError):
                 for row in deque(read_rows(node_path(self._run, name) / "metrics.jsonl"), maxlen=1):

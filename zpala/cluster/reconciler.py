@@ -4,7 +4,7 @@ This module has no I/O, threads or clocks. ``action_executor.py`` performs its a
 ``tests/cluster/simulation.py`` performs them on simulated machines. Launching, reattaching to a run, ``--detach`` and
 ``zpala stop`` differ only in ``DesiredState``.
 
-A node on another machine is started in two phases. ``StartNode`` lets it run its preflight check, and ``ReleaseNode``
+A node on another machine is started in two phases. ``StartNode`` lets it run its preflight check, and ``AllowTraining``
 lets it train. So no node trains before all machines have passed. A backend whose nodes need no check goes from
 ``StartNode`` straight to ``ProcessStage.TRAINING``. On Slurm, each job restarts its own node, so the launcher only
 watches and stops the nodes.
@@ -70,7 +70,7 @@ class ObservedNodeStatus:
     failure: Error | None = None  # The process has failed its preflight check, ended early, or is unresponsive.
     problem: Error | None = None  # The backend can't observe the node, so the other fields are stale.
     fetched: bool = True  # The launcher's run directory has an up-to-date copy of the node's files.
-    listens: bool = False  # The node's port is open for the connectivity test of ``ProbePeers``.
+    listens: bool = False  # The node's port is open for the connectivity test of ``ProbeConnectivity``.
     phase: str = ""  # the ``Phase`` of a training node, or "" if it is unknown
     status: Status | None = None  # the node's status reply, if the backend has queried it
     round_trip_s: float = 0.0
@@ -199,7 +199,7 @@ class StartNode:
 
 
 @dataclass(frozen=True, slots=True)
-class ProbePeers:
+class ProbeConnectivity:
     """The action that tests whether the node's machine can connect to the ports of the ranks ``peers``."""
 
     rank: int
@@ -207,7 +207,7 @@ class ProbePeers:
 
 
 @dataclass(frozen=True, slots=True)
-class ReleaseNode:
+class AllowTraining:
     """The action that lets a node begin to train, once it has passed its preflight check and is waiting."""
 
     rank: int
@@ -238,7 +238,7 @@ class LauncherAction(Enum):
     WAIT = auto()  # ``reconcile`` never returns this; it stands for a node that isn't done.
 
 
-NodeAction = StartNode | ProbePeers | ReleaseNode | SignalNode | FetchFiles
+NodeAction = StartNode | ProbeConnectivity | AllowTraining | SignalNode | FetchFiles
 Action = NodeAction | LauncherAction
 
 
@@ -269,7 +269,7 @@ def after_status(node: TrackedNode, observed_status: ObservedNodeStatus, now: fl
 
 def submitted(node: TrackedNode, action: NodeAction) -> TrackedNode:
     """Returns a copy of ``node`` that is marked as busy, because ``action`` has been dispatched to its backend."""
-    return replace(node, busy=True, used=node.used or isinstance(action, ReleaseNode))
+    return replace(node, busy=True, used=node.used or isinstance(action, AllowTraining))
 
 
 def after_action(node: TrackedNode, action: NodeAction, error: Error | None, now: float) -> TrackedNode:
@@ -278,7 +278,7 @@ def after_action(node: TrackedNode, action: NodeAction, error: Error | None, now
         node = replace(node, starts=(*node.starts, now), attempts=action.attempts, late=action.late, since=now)
         node = replace(node, failures=(), probed=False, has_advanced=False)
         node = replace(node, was_alive=node.was_alive or not error, signal=0, dismissed=False)
-    elif isinstance(action, ProbePeers):
+    elif isinstance(action, ProbeConnectivity):
         node = replace(node, probed=True)
     elif isinstance(action, SignalNode) and error is None:
         dismissed = node.dismissed or action.dismisses
@@ -457,7 +457,7 @@ class _Run:
         if node.signal or self._signal(node):
             return self._end(node)
         if node.last.stage is ProcessStage.READY:
-            return ReleaseNode(node.rank) if self._observed.begun else None
+            return AllowTraining(node.rank) if self._observed.begun else None
         if node.last.stage in (ProcessStage.QUEUED, ProcessStage.TRAINING) and self._desired.goal is Goal.DETACH:
             return None
         return self._follow(node)
@@ -540,7 +540,7 @@ class _Run:
             return actions
         ranks = [node.rank for node in present if node.last.listens]
         if unprobed := [rank for rank in ranks if not nodes[rank].probed]:
-            return [ProbePeers(rank, tuple(peer for peer in ranks if peer != rank)) for rank in unprobed]
+            return [ProbeConnectivity(rank, tuple(peer for peer in ranks if peer != rank)) for rank in unprobed]
         ready = sum(node.last.stage is ProcessStage.READY for node in present)
         return [LauncherAction.FINISH if must_fail or ready < self._desired.wait_for else LauncherAction.BEGIN]
 

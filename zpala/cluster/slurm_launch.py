@@ -20,9 +20,9 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from zpala.cluster.action_executor import ActionExecutor, try_observe
+from zpala.cluster.action_executor import NodeActionExecutor, try_observe
 from zpala.cluster.control_loop import ControlLoop
-from zpala.cluster.launch_display import LaunchProgressDisplay
+from zpala.cluster.launch_display import RunProgressDisplay
 from zpala.cluster.plan import RemoteOptions, discard_plan, find_plan, new_plan
 from zpala.cluster.reconciler import DesiredState, Goal, ObservedNodeStatus, ProcessStage
 from zpala.cluster.slurm.commands import CLUSTER_FILE, FOLDER, RunJobCache, SlurmClient, job_file
@@ -70,7 +70,7 @@ class SlurmLaunch:
         command: Invocation,
         run: Path,
         machines: RemoteOptions,
-        display: LaunchProgressDisplay,
+        display: RunProgressDisplay,
         check: Callable[[], None],
     ) -> None:
         self.display = display
@@ -209,7 +209,7 @@ class SlurmLaunch:
             if rank < len(nodes) and observed_statuses[rank].problem:  # Its job exists, even if Slurm doesn't answer.
                 observed_statuses[rank] = ObservedNodeStatus(ProcessStage.QUEUED)
         watch = ControlLoop(self._run, nodes, desired, self.display, received=received)
-        with self.display, closing(ActionExecutor(nodes, observed_statuses)) as loop:
+        with self.display, closing(NodeActionExecutor(nodes, observed_statuses)) as loop:
             for rank in self.submission.ids:
                 loop.nodes[rank] = replace(loop.nodes[rank], starts=(desired.since,))
             self.display.introduce()

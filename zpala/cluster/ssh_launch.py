@@ -13,19 +13,19 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
-from zpala.cluster.action_executor import ActionExecutor, close_all, in_parallel, try_observe
+from zpala.cluster.action_executor import NodeActionExecutor, close_all, in_parallel, try_observe
 from zpala.cluster.control_loop import ControlLoop
-from zpala.cluster.launch_display import LaunchProgressDisplay
+from zpala.cluster.launch_display import RunProgressDisplay
 from zpala.cluster.plan import RemoteOptions, is_on_machines, load_plan, new_plan
 from zpala.cluster.reconciler import (
     Action,
+    AllowTraining,
     DesiredState,
     Goal,
     LauncherAction,
     ObservedNodeStatus,
     ObservedState,
     ProcessStage,
-    ReleaseNode,
     is_fetched,
     is_finished,
     must_attach,
@@ -68,7 +68,7 @@ class SshLaunch:
         run: Path,
         hosts: Sequence[Host],
         machines: RemoteOptions,
-        display: LaunchProgressDisplay,
+        display: RunProgressDisplay,
     ) -> None:
         self._command = command
         self._run = run
@@ -112,7 +112,7 @@ class SshLaunch:
             self._save()
         with (
             self._display,
-            closing(ActionExecutor(self._nodes, observed_statuses, begun=attaches, used=self._unfetched)) as loop,
+            closing(NodeActionExecutor(self._nodes, observed_statuses, begun=attaches, used=self._unfetched)) as loop,
         ):
             observed = watch.run(loop)
             if not observed.begun:
@@ -171,7 +171,7 @@ class SshLaunch:
         if action is LauncherAction.BEGIN:
             add_revision(self._run, self._command.manifest)
             self._save()
-        elif isinstance(action, ReleaseNode):
+        elif isinstance(action, AllowTraining):
             self._unfetched.add(self._nodes[action.rank].host.name)
             self._save_unfetched()
 

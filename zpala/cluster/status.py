@@ -25,11 +25,11 @@ from zpala.cluster.plan import copy_error, find_plan, is_on_machines, load_plan
 from zpala.cluster.reconciler import DisplayState, ObservedNodeStatus
 from zpala.cluster.remote.backend import SshBackend
 from zpala.cluster.slurm.rendezvous_backends import RendezvousBackends
-from zpala.cluster.status_query_backend import DirectQueryBackend
+from zpala.cluster.status_query_backend import StatusQueryBackend
 from zpala.errors import RunDirectoryError, describe_status
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.membership import WARM_UPDATES, Liveness
-from zpala.gossip.messages import PeerStatus, Status
+from zpala.gossip.messages import PeerStatusEntry, Status
 from zpala.gossip.phases import LEARNING
 from zpala.runs.directory import UNFETCHED, LaunchMethod, node_path, read_facts
 from zpala.runs.log_tailing import last_row
@@ -120,7 +120,7 @@ class StatusPoller:
                 _refuse_copy(directory)
         keys = self._keys(hosts, run or peers.parent) if hosts.keyed else ()
         self.backends = [
-            DirectQueryBackend(
+            StatusQueryBackend(
                 host, directory, key_among(hosts, keys), self._answer_s, launched=launcher is not LaunchMethod.MANUAL
             )
             for host, directory in zip(hosts, directories, strict=True)
@@ -286,7 +286,7 @@ def metrics_of(status: Status) -> dict[str, float]:
     }
 
 
-def remaining_peers(status: Status) -> list[PeerStatus]:
+def remaining_peers(status: Status) -> list[PeerStatusEntry]:
     """Returns the peers in a node's status reply, except those that announced their exit."""
     return [peer for peer in status.peers if peer.liveness != Liveness.LEFT]
 

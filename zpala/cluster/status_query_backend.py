@@ -26,7 +26,7 @@ class NodeAbsent(NetworkError):
     """No node listens on the expected port, and no files explain why."""
 
 
-class DirectQueryBackend:
+class StatusQueryBackend:
     """Observes and stops the node ``host`` through its TCP port, and through its ``directory`` if that is known.
 
     ``launched`` says that ``zpala launch`` has started the run, so a node without files has not started yet.

@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from zpala.cluster.action_executor import TICK_S, ActionExecutor
+from zpala.cluster.action_executor import TICK_S, NodeActionExecutor
 from zpala.cluster.reconciler import (
     DesiredState,
     DisplayState,
@@ -31,7 +31,7 @@ START_S = 15.0  # A starting node may need this long to answer, because it loads
 END_S = REPLAY_CHECKPOINT_S + EnvironmentConfig().timeout_s  # The run's settings are unknown here.
 
 
-class StopResult(NamedTuple):
+class NodeStopResult(NamedTuple):
     """A node's name, the message for the user, and whether the node no longer runs."""
 
     node: str
@@ -39,7 +39,7 @@ class StopResult(NamedTuple):
     ended: bool
 
 
-def stop(peers: Path, key: Path | None) -> list[StopResult]:
+def stop(peers: Path, key: Path | None) -> list[NodeStopResult]:
     """Stops the nodes of a run directory or hosts.txt, and waits until they have ended."""
     with ExitStack() as stack:
         is_watched = peers.is_dir() and not _take_over(peers, stack)
@@ -50,7 +50,7 @@ def stop(peers: Path, key: Path | None) -> list[StopResult]:
             if is_watched:
                 with suppress(OSError):  # The nodes still get the request themselves.
                     write_atomically(peers / STOP_REQUEST, "")
-        loop = stack.enter_context(closing(ActionExecutor(nodes.backends, before)))
+        loop = stack.enter_context(closing(NodeActionExecutor(nodes.backends, before)))
         desired = DesiredState(Goal.STOP, time.monotonic(), END_S, kills=False)
         while (actions := reconcile(desired, loop.observed)) != [LauncherAction.FINISH]:
             for action in actions:
@@ -62,7 +62,7 @@ def stop(peers: Path, key: Path | None) -> list[StopResult]:
         while is_watched and is_locked(peers) and time.monotonic() < deadline:
             time.sleep(TICK_S)
         return [
-            StopResult(backend.host.name, *_outcome(node, before[node.rank].phase in ENDED))
+            NodeStopResult(backend.host.name, *_outcome(node, before[node.rank].phase in ENDED))
             for backend, node in zip(nodes.backends, loop.nodes, strict=True)
         ]
 
@@ -93,12 +93,12 @@ def _outcome(node: TrackedNode, had_finished: bool) -> tuple[str, bool]:
         return " ".join(["ended, but its last files are not fetched.", *reasons]), False
     if had_finished or last.state is DisplayState.FINISHED:
         return "finished already", True
-    if node.signal and last.exit_code is None:  # ``DirectQueryBackend`` may not know the exit status.
+    if node.signal and last.exit_code is None:  # ``StatusQueryBackend`` may not know the exit status.
         return DisplayState.STOPPED, True
     if last.state is DisplayState.STOPPED and not node.was_alive:
         return "stopped already", True
     return ": ".join(filter(None, (last.state, advice_of(last)))), True
 
 
-def as_text(results: list[StopResult]) -> str:
+def as_text(results: list[NodeStopResult]) -> str:
     return "\n".join(f"{result.node}: {printable(result.text)}" for result in results)

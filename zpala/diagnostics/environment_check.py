@@ -21,7 +21,7 @@ from gymnasium.utils.env_checker import check_env
 from numpy.typing import NDArray
 
 from zpala.config.sections import Config
-from zpala.diagnostics.environment_report import EnvironmentReport
+from zpala.diagnostics.environment_report import EnvironmentCheckReport
 from zpala.environments.adapters.base import MASK_METHOD, EnvAdapter, SingleEnvAdapter, mask_of
 from zpala.environments.adapters.create import has_step_limit, is_vector
 from zpala.environments.name_resolution import resolve
@@ -65,7 +65,7 @@ def examine(
     *,
     episode: bool = False,
     in_process: bool = False,
-) -> EnvironmentReport:
+) -> EnvironmentCheckReport:
     """Checks the environment with ``steps`` random steps in total, and passes each new report line to ``show``.
 
     With ``episode``, the first environment instance continues until an episode ends. With ``in_process``,
@@ -105,7 +105,7 @@ class _Check:
     def __init__(
         self, settings: EnvironmentConfig, steps: int, show: Callable[[str], object], in_process: bool
     ) -> None:
-        self.report = EnvironmentReport(settings.id, settings.wrappers, num_envs=settings.num_envs)
+        self.report = EnvironmentCheckReport(settings.id, settings.wrappers, num_envs=settings.num_envs)
         self._settings = settings
         self._steps = steps
         self._show = show

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 
 
 @dataclass(slots=True)
-class EnvironmentReport:
+class EnvironmentCheckReport:
     """The report on one environment. A field is None while it is unknown."""
 
     id: str

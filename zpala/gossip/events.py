@@ -9,11 +9,11 @@ Events don't contain these vectors. A snapshot or delta is in ``TransferBuffers.
 state is in ``TransferBuffers.state_parts``. The event passes the *ownership* of these arrays to the
 other thread:
 
-* ``SnapshotBufferLent`` lends a buffer to the learner for writing, until the learner publishes its next
+* ``NextSnapshotBuffer`` lends a buffer to the learner for writing, until the learner publishes its next
   snapshot in it.
 * ``ApplyAveragingDelta`` lends a buffer to the learner for reading, until a ``SnapshotPublished`` whose
   ``applied_through`` reaches ``sequence``.
-* ``CaptureState`` lends the state parts to the learner for writing, until ``StateCaptured`` with
+* ``CaptureTrainingState`` lends the state parts to the learner for writing, until ``StateCaptured`` with
   the same ``state_id``.
 * ``LoadPeerState`` lends the state parts to the learner for reading, until ``Protocol.on_state_loaded``.
 
@@ -70,7 +70,7 @@ class LoadPeerState:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SnapshotBufferLent:
+class NextSnapshotBuffer:
     """Lends the learner the buffer for its next snapshot of the parameters."""
 
     buffer: int
@@ -159,7 +159,7 @@ class RunStepCounts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CaptureState:
+class CaptureTrainingState:
     """Tells the learner to copy its training state between two updates, for nodes that join or fall behind."""
 
     state_id: int
@@ -187,12 +187,12 @@ class ExitWithError:
 ToLearnerEvent = (
     StartTraining
     | LoadPeerState
-    | SnapshotBufferLent
+    | NextSnapshotBuffer
     | ApplyAveragingDelta
     | TransitionsArrived
     | ClusterView
     | RunStepCounts
-    | CaptureState
+    | CaptureTrainingState
     | LeftRun
     | ExitWithError
 )
@@ -212,7 +212,7 @@ class SnapshotPublished:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateCaptured:
-    """The learner's reply to ``CaptureState``: it has copied its training state."""
+    """The learner's reply to ``CaptureTrainingState``: it has copied its training state."""
 
     state_id: int
     version: int
@@ -224,7 +224,7 @@ class StateCaptured:
 
 
 @dataclass(frozen=True, slots=True)
-class Payload:
+class PayloadRef:
     """A reference to the bytes that follow a message; ``Protocol.payload_bytes`` returns them.
 
     The ``source`` says how long the bytes stay valid. A "buffer" (a parameter snapshot) stays unchanged until the proxy
@@ -251,7 +251,7 @@ class SendReply:
 
     link: bytes
     message: DownMessage
-    payload: Payload | None = None
+    payload: PayloadRef | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,7 +269,7 @@ class Disconnect:
 
 
 @dataclass(frozen=True, slots=True)
-class Terminate:
+class TerminateProcess:
     """Tells the proxy to end this process as SIGTERM does."""
 
 
@@ -284,7 +284,7 @@ class WriteLogLine:
     text: str
 
 
-Action = SendRequest | SendReply | Connect | Disconnect | Terminate | ToLearner | WriteLogLine
+Action = SendRequest | SendReply | Connect | Disconnect | TerminateProcess | ToLearner | WriteLogLine
 
 
 class Outbox(list[Action]):

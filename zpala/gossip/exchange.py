@@ -27,7 +27,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from zpala.gossip.events import ApplyAveragingDelta, Payload
+from zpala.gossip.events import ApplyAveragingDelta, PayloadRef
 from zpala.gossip.membership import LocalNodeState, Member
 from zpala.gossip.messages import ExchangeData, ExchangeDone, ExchangeId, ExchangeOffer
 from zpala.gossip.parameter_layout import ParameterLayout
@@ -308,6 +308,6 @@ class ExchangeCoordinator:
         data = ExchangeData(
             session=exchange.peer.session_in, xid=exchange.xid, version=snapshot.version, checksum=snapshot.checksum
         )
-        if self._node.answer(exchange.peer, data, Payload("buffer", snapshot.buffer)):
+        if self._node.answer(exchange.peer, data, PayloadRef("buffer", snapshot.buffer)):
             self._pool.share(snapshot.buffer)
             self._counters["bytes_sent"] += self._nbytes

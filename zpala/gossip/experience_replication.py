@@ -15,7 +15,7 @@ import math
 from dataclasses import dataclass
 from itertools import islice
 
-from zpala.gossip.events import Payload, TransitionChunk, TransitionsArrived
+from zpala.gossip.events import PayloadRef, TransitionChunk, TransitionsArrived
 from zpala.gossip.membership import LocalNodeState, Member
 from zpala.gossip.messages import (
     ENTRIES_SENT_MAX,
@@ -129,7 +129,7 @@ class ExperienceReplicator:
         """Sends the requested transitions. If they aren't stored, sends the next stored ones of that experience log."""
         (_, first, data), _ = self._store.read(request.log, request.first, PAYLOAD_BYTES)
         header = TransitionsData(session=member.session_in, log=request.log, first=first, checksum=checksum(data))
-        if self._node.answer(member, header, Payload("bytes", data=data)):
+        if self._node.answer(member, header, PayloadRef("bytes", data=data)):
             self._node.counters["bytes_sent"] += len(data)
 
     def on_data(self, member: Member, message: TransitionsData, payload: memoryview | None, now: float) -> None:

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, fields
 from enum import StrEnum
 
 from zpala.gossip import messages as m
-from zpala.gossip.events import ExitWithError, Outbox, Payload, SendReply, SendRequest
+from zpala.gossip.events import ExitWithError, Outbox, PayloadRef, SendReply, SendRequest
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.phases import ACTIVE, COMMITTED, ENDED, LEARNING, TRANSITIONS, Phase, PhaseTrigger
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
@@ -348,7 +348,7 @@ class LocalNodeState:
         if member.session_out:
             self.out.append(SendRequest(member.rank, message))
 
-    def answer(self, member: Member, message: m.DownMessage, payload: Payload | None = None) -> bool:
+    def answer(self, member: Member, message: m.DownMessage, payload: PayloadRef | None = None) -> bool:
         """Queues a reply on the peer's incoming connection; returns False if there is none."""
         if member.link is not None:
             self.out.append(SendReply(member.link, message, payload))

@@ -323,7 +323,7 @@ class ExchangeDone:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StateRequest:
+class TrainingStateRequest:
     """Asks a peer for one part of its training state, to join the run.
 
     Part 0 is the parameters, and the optimiser's vectors follow. If there is other training state, such as the
@@ -337,8 +337,8 @@ class StateRequest:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StateData:
-    """The header of the part of a training state that a ``StateRequest`` has asked for."""
+class TrainingStateData:
+    """The header of the part of a training state that a ``TrainingStateRequest`` has asked for."""
 
     session: Count
     state_id: Count
@@ -399,14 +399,14 @@ class StatusQuery:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Stop:
+class StopNodeRequest:
     """Asks a node to end as after SIGTERM. A node with another name or run rejects it."""
 
     node: Text
     run: RunId = b""  # An empty id stops any run.
 
 
-class PeerStatus(NamedTuple):
+class PeerStatusEntry(NamedTuple):
     """The state of a neighbour, as a node sees it."""
 
     rank: Rank
@@ -423,13 +423,20 @@ class Status:
     run_id: RunId
     config_fingerprint: dict[Word, Text]
     reported_state: ReportedState
-    peers: Annotated[tuple[PeerStatus, ...], Field(max_length=ENTRIES_SENT_MAX)]
+    peers: Annotated[tuple[PeerStatusEntry, ...], Field(max_length=ENTRIES_SENT_MAX)]
     isolation: Text = ""  # While no exchange succeeds, the node's warning about that, without the leading "this node".
     returns: dict[Word, Finite] = field(default_factory=dict)  # the node's last logged returns, by metric name
 
 
 UpMessage = (
-    Hello | Heartbeat | ExchangeOffer | StateRequest | StatusQuery | Stop | ExperienceLogDigest | TransitionsRequest
+    Hello
+    | Heartbeat
+    | ExchangeOffer
+    | TrainingStateRequest
+    | StatusQuery
+    | StopNodeRequest
+    | ExperienceLogDigest
+    | TransitionsRequest
 )
-DownMessage = Welcome | Reject | ExchangeData | ExchangeDone | StateData | Leave | Status | TransitionsData
+DownMessage = Welcome | Reject | ExchangeData | ExchangeDone | TrainingStateData | Leave | Status | TransitionsData
 Message = UpMessage | DownMessage

@@ -18,7 +18,7 @@ from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.membership import Liveness, LocalNodeState, Member
 from zpala.gossip.messages import UNNEEDED, Leave
 from zpala.gossip.phases import EXITING
-from zpala.gossip.session_handshake import Sessions
+from zpala.gossip.session_handshake import SessionHandshakes
 from zpala.gossip.startup import DISCOVER_S
 from zpala.gossip.state_transfer import Joiner
 from zpala.gossip.topology import Topology
@@ -32,7 +32,7 @@ class OverlayRepair:
         node: LocalNodeState,
         topology: Topology,
         detector: FailureDetector,
-        sessions: Sessions,
+        sessions: SessionHandshakes,
         exchanges: ExchangeCoordinator,
         joiner: Joiner,
     ) -> None:

@@ -26,12 +26,12 @@ from zpala.gossip.codec import clip
 from zpala.gossip.events import (
     Action,
     Disconnect,
-    Payload,
+    NextSnapshotBuffer,
+    PayloadRef,
     SendReply,
-    SnapshotBufferLent,
     SnapshotPublished,
     StateCaptured,
-    Terminate,
+    TerminateProcess,
 )
 from zpala.gossip.exchange import ExchangeCoordinator
 from zpala.gossip.experience_replication import PAYLOAD_BYTES, ExperienceReplicator
@@ -43,7 +43,7 @@ from zpala.gossip.overlay_repair import OverlayRepair
 from zpala.gossip.partners import PartnerSelector
 from zpala.gossip.phases import ENDED, EXITING, FINAL, LEARNING, Phase, PhaseTrigger
 from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions, TransferBuffers
-from zpala.gossip.session_handshake import Sessions
+from zpala.gossip.session_handshake import SessionHandshakes
 from zpala.gossip.shutdown import Shutdown
 from zpala.gossip.snapshots import BufferPool, ShadowParameters
 from zpala.gossip.startup import Startup
@@ -112,7 +112,7 @@ class Protocol:
         self._joiner = Joiner(node, memory.state_parts)
         self._donor = Donor(node, memory.state_parts, known)
         self._startup = Startup(node, known, self._joiner, self._donor, identity.run_id, history, cluster.start_limit_s)
-        self._sessions = Sessions(node, cluster, self._exchanges, self._startup)
+        self._sessions = SessionHandshakes(node, cluster, self._exchanges, self._startup)
         self._overlay_repair = OverlayRepair(
             node, cluster.topology, detector, self._sessions, self._exchanges, self._joiner
         )
@@ -146,7 +146,7 @@ class Protocol:
         """
         return self._node.settings.start_timeout_s + self._detector.distant_dead_s
 
-    def payload_bytes(self, payload: Payload) -> memoryview:
+    def payload_bytes(self, payload: PayloadRef) -> memoryview:
         if payload.source == "bytes":
             return memoryview(payload.data)
         arrays = self.buffers if payload.source == "buffer" else self._donor.arrays
@@ -156,7 +156,7 @@ class Protocol:
         node = self._node
         usual = self._overlay_repair.topology.neighbours(node.rank)
         shown = [peer for peer in node.members if peer.live or peer.rank in usual]
-        peers = [m.PeerStatus(peer.rank, peer.liveness, node.averaged_with(peer, now)) for peer in shown]
+        peers = [m.PeerStatusEntry(peer.rank, peer.liveness, node.averaged_with(peer, now)) for peer in shown]
         env_steps = max(node.progress.env_steps, self._env_steps_made)
         return m.Status(
             node=node.host.name,
@@ -325,7 +325,7 @@ class Protocol:
                 self._record_progress(member, message, now)
         elif isinstance(message, m.StatusQuery):
             node.out.append(SendReply(link, self.status(now)))
-        elif isinstance(message, m.Stop):
+        elif isinstance(message, m.StopNodeRequest):
             self._on_stop_message(link, message, key, now)
         elif (
             (member := node.members.by_link(link)) is not None
@@ -339,7 +339,7 @@ class Protocol:
             node.out.append(SendReply(link, m.Reject(code="no_session")))
         return self._advance(now)
 
-    def _on_stop_message(self, link: bytes, stop: m.Stop, key: str | None, now: float) -> None:
+    def _on_stop_message(self, link: bytes, stop: m.StopNodeRequest, key: str | None, now: float) -> None:
         node = self._node
         sender = self._sessions.name_of_key(key)
         reason = ""
@@ -362,7 +362,7 @@ class Protocol:
         if self._counters["stops"] == 1:
             with_key = f" with the key of {sender}" if sender else ""
             node.out.log("warning", f"zpala stop{with_key} ends this node")
-            node.out.append(Terminate())
+            node.out.append(TerminateProcess())
 
     def _on_request(self, member: Member, message: m.UpMessage, now: float) -> None:
         node = self._node
@@ -371,7 +371,7 @@ class Protocol:
                 self._on_heartbeat(member, message, now)
             case m.ExchangeOffer():
                 self._exchanges.on_offer(member, message, now)
-            case m.StateRequest() if node.active:
+            case m.TrainingStateRequest() if node.active:
                 self._donor.on_request(member, message, now)
             case m.ExperienceLogDigest() if node.shares_steps and message.run_id == node.run_id:
                 self._logs.on_digest(member, message, now)
@@ -419,7 +419,7 @@ class Protocol:
                 self._exchanges.on_data(member, message, payload, now)
             case m.ExchangeDone():
                 self._exchanges.on_done(member, message, now)
-            case m.StateData():
+            case m.TrainingStateData():
                 self._joiner.on_data(member, message, payload, now)
             case m.TransitionsData():
                 self._logs.on_data(member, message, payload, now)
@@ -474,7 +474,7 @@ class Protocol:
                 self._exchanges.on_disconnected(member, now)
         return self._advance(now)
 
-    def on_sent(self, payload: Payload, now: float) -> list[Action]:
+    def on_sent(self, payload: PayloadRef, now: float) -> list[Action]:
         if payload.source == "buffer":
             self._pool.release(payload.index)
         self._begin_event(now)
@@ -570,7 +570,7 @@ class Protocol:
 
     def _lend(self) -> None:
         self._lent = self._pool.take()
-        self._node.out.learner(SnapshotBufferLent(buffer=self._lent))
+        self._node.out.learner(NextSnapshotBuffer(buffer=self._lent))
 
     def on_waiting(self, waiting: bool, now: float) -> list[Action]:
         """Records whether the learner is waiting because it has made too many updates without averaging.

@@ -45,7 +45,7 @@ GRAPH = "topology graph"
 REFUSALS = ("config_mismatch", "other_run")  # These rejections show that the peer is alive, but incompatible.
 
 
-class Sessions:
+class SessionHandshakes:
     """Connects this node to its peers by a handshake that checks keys, settings and the run id."""
 
     def __init__(

@@ -25,7 +25,7 @@ from zpala.gossip.events import StartTraining
 from zpala.gossip.heartbeats import ProcessTable
 from zpala.gossip.hosts import Host, labels_of
 from zpala.gossip.membership import LocalNodeState, Member
-from zpala.gossip.messages import ProcessEntry, StateData
+from zpala.gossip.messages import ProcessEntry, TrainingStateData
 from zpala.gossip.phases import ACTIVE, COPYING, LEARNING, Phase, PhaseTrigger
 from zpala.gossip.protocol_arguments import PriorTraining
 from zpala.gossip.state_transfer import Donor, Joiner
@@ -214,7 +214,7 @@ class Startup:
         connected = [member for member in self._node.live() if member.established]
         return [member for member in connected if member.learns] or connected
 
-    def state_loaded(self, state: StateData, now: float) -> None:
+    def state_loaded(self, state: TrainingStateData, now: float) -> None:
         """Enters RUNNING once the learner has loaded a peer's training state, and serves it to joining nodes."""
         node = self._node
         self._joiner.reset()

@@ -6,7 +6,8 @@ for which both sides use the arrays ``TransferBuffers.state_parts`` (f32[numel])
 
 * The joiner writes the received parts to these arrays. From ``LoadPeerState`` until the learner has loaded the
   state, the learner owns the arrays.
-* On the donor's side, the learner owns the arrays from ``CaptureState`` to ``StateCaptured``; then transfers read
+* On the donor's side, the learner owns the arrays from ``CaptureTrainingState`` to ``StateCaptured``; then transfers
+read
   them. A new state is captured only when no transfer is active. A node that has joined can serve the state that it
   has received to other joiners.
 """
@@ -18,10 +19,10 @@ from collections.abc import Collection, Mapping
 
 import numpy as np
 
-from zpala.gossip.events import CaptureState, LoadPeerState, Payload, StateCaptured
+from zpala.gossip.events import CaptureTrainingState, LoadPeerState, PayloadRef, StateCaptured
 from zpala.gossip.heartbeats import ProcessTable
 from zpala.gossip.membership import LocalNodeState, Member
-from zpala.gossip.messages import STEPS_MAX, StateData, StateRequest
+from zpala.gossip.messages import STEPS_MAX, TrainingStateData, TrainingStateRequest
 from zpala.gossip.snapshots import Vector, checksum
 
 FRESH_S = 1.0  # The longest time for which a state is reused although the learner has a newer one.
@@ -33,7 +34,7 @@ class Joiner:
 
     def __init__(self, node: LocalNodeState, parts: Mapping[str, Vector]) -> None:
         # The header of the last part, from the end of the transfer until the learner has loaded the state; else None.
-        self.arrived: StateData | None = None
+        self.arrived: TrainingStateData | None = None
         self.extra_state = b""  # the extra state of the last complete transfer
         self.give_up_at = math.inf  # the deadline for the next part
         self._node = node
@@ -94,7 +95,7 @@ class Joiner:
 
     def _ask(self, donor: Member, now: float) -> None:
         self._request_session = donor.session_out
-        request = StateRequest(
+        request = TrainingStateRequest(
             session=donor.session_out,
             state_id=self._state_id,
             part=self._part,
@@ -118,7 +119,7 @@ class Joiner:
         self._search_at = now + PAUSE_S
         self.reset()
 
-    def on_data(self, member: Member, message: StateData, payload: memoryview | None, now: float) -> None:
+    def on_data(self, member: Member, message: TrainingStateData, payload: memoryview | None, now: float) -> None:
         """Checks and stores one part of the donor's training state, such as its parameters or an optimiser vector.
 
         Then it requests the next part. After the last part, it tells the learner to load the state.
@@ -184,13 +185,13 @@ class Donor:
         self._checksums: list[int] = []
         self._extra_state = b""
         self._state_id = 0
-        self._held: StateCaptured | StateData | None = None  # It describes the state in ``arrays``.
+        self._held: StateCaptured | TrainingStateData | None = None  # It describes the state in ``arrays``.
         self._held_since = -math.inf
         self._waiting: dict[int, Member] = {}  # The peers that wait for a newer state, by rank.
         # The time of the last request of every active transfer, by (rank, incarnation).
         self._transfers: dict[tuple[int, int], float] = {}
 
-    def on_request(self, member: Member, request: StateRequest, now: float) -> None:
+    def on_request(self, member: Member, request: TrainingStateRequest, now: float) -> None:
         """Sends the requested part of this node's training state, if that state is still available.
 
         Otherwise it sends the first part of a recent state. The learner may have to capture such a state first.
@@ -229,12 +230,12 @@ class Donor:
         self.capturing = True
         self._held = None
         self._state_id += 1
-        self._node.out.learner(CaptureState(state_id=self._state_id))
+        self._node.out.learner(CaptureTrainingState(state_id=self._state_id))
 
     def on_captured(self, captured: StateCaptured, now: float) -> bool:
         """Begins to serve the training state that the learner has copied, and returns True.
 
-        It returns False instead if ``captured`` doesn't answer the pending ``CaptureState``.
+        It returns False instead if ``captured`` doesn't answer the pending ``CaptureTrainingState``.
         """
         if not self.capturing or captured.state_id != self._state_id:
             return False
@@ -242,7 +243,7 @@ class Donor:
         self.hold(captured, captured.extra_state, now)
         return True
 
-    def hold(self, state: StateCaptured | StateData, extra_state: bytes, now: float) -> None:
+    def hold(self, state: StateCaptured | TrainingStateData, extra_state: bytes, now: float) -> None:
         """Begins to serve the training state that is now in ``arrays``, and sends its first part to waiting peers."""
         self._state_id += 1
         self._held = state
@@ -261,11 +262,11 @@ class Donor:
         self._transfers[member.rank, member.incarnation] = now
         if part == count - 1:
             del self._transfers[member.rank, member.incarnation]
-        payload = Payload("bytes", data=self._extra_state)
+        payload = PayloadRef("bytes", data=self._extra_state)
         if part < len(self.arrays):
-            payload = Payload("state", part)
+            payload = PayloadRef("state", part)
             self._node.counters["bytes_sent"] += self.arrays[part].nbytes
-        data = StateData(
+        data = TrainingStateData(
             session=member.session_in,
             state_id=self._state_id,
             part=part,

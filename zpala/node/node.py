@@ -46,7 +46,7 @@ from zpala.node.setup.node_setup import InitialPeers, NodeSetup
 from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
 from zpala.node.setup.sharing_strategy import why_no_log
 from zpala.node.signals_and_exit import ShutdownHandler, exit_code_of, log_error
-from zpala.node.state.averaged_model import NodeAveragedModel
+from zpala.node.state.averaged_model import TrainingStateAdapter
 from zpala.node.state.env_wrapper_states import EnvWrapperStates
 from zpala.node.state.replay_checkpoints import ReplayCheckpointer
 from zpala.node.state.restore import (
@@ -70,7 +70,7 @@ from zpala.runs.metrics_log import MetricsLog
 from zpala.runs.wandb_upload import WandbUpload
 from zpala.system.logging_setup import restore_loggers
 from zpala.system.signals import SAME_SIGNAL_S
-from zpala.system.threads import ThreadSupervisor
+from zpala.system.threads import ThreadErrorCollector
 from zpala.system.wait_notices import waiting_for
 
 _log = logging.getLogger(__name__)
@@ -128,7 +128,7 @@ class Node:
         self._rendezvous_client = setup.peers.rendezvous_client
         self._console = console
         self._shutdown = shutdown
-        self._supervisor = ThreadSupervisor()
+        self._supervisor = ThreadErrorCollector()
         self._simulators = EnvWrapperStates(is_new=setup.earlier is None)
         self._run_id = b""
 
@@ -299,7 +299,7 @@ class Node:
         """Creates, but doesn't open, the connection that averages the model with the peers."""
         setup = self._setup
         config = self._config
-        model = NodeAveragedModel(self._state)
+        model = TrainingStateAdapter(self._state)
         hosts = self._hosts
         topology = setup.topology if self._rendezvous_client is None else self._rendezvous_client.topology(hosts)
         versions = [f"{package} {version}" for package, version in setup.manifest.versions.items()]

@@ -43,7 +43,7 @@ class PerStep:
     shape: tuple[int, ...] = ()
 
 
-class StepOutputs(NamedTuple):
+class EnvStepOutputs(NamedTuple):
     """The output arrays that receive the results of one step of n environments.
 
     They are usually views of one time step of the rollout, so the environments write in place.
@@ -57,11 +57,11 @@ class StepOutputs(NamedTuple):
     final_observation: NDArray[Any]  # [n, ...], written only where terminated or truncated.
     raw_reward: NDArray[np.float32]  # [n], the reward before any wrapper. Defined only for valid steps.
 
-    def part(self, columns: slice) -> StepOutputs:
+    def part(self, columns: slice) -> EnvStepOutputs:
         """Returns views of all output arrays for only the environments in the slice ``columns``."""
         if columns.start == 0 and columns.stop == len(self.valid):
             return self
-        return StepOutputs._make([array[columns] for array in self])
+        return EnvStepOutputs._make([array[columns] for array in self])
 
 
 class Rollout:
@@ -188,10 +188,10 @@ class Rollout:
         """
         self.actions[t, start:stop].copy_(actions)
 
-    def row(self, t: int, start: int, stop: int) -> StepOutputs:
+    def row(self, t: int, start: int, stop: int) -> EnvStepOutputs:
         """Returns views for the results of step ``t`` of the environments [start, stop)."""
         arrays = self._arrays
-        return StepOutputs(
+        return EnvStepOutputs(
             next_observation=arrays["observations"][t + 1, start:stop],
             reward=arrays["rewards"][t, start:stop],
             terminated=arrays["terminated"][t, start:stop],

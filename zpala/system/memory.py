@@ -60,7 +60,7 @@ def _cgroup_limits(root: Path) -> Iterator[tuple[int, int]]:
                 yield limit, max(0, used)
 
 
-class MemoryLimit:
+class MemoryLimitCheck:
     """Decides when a node has to stop for lack of memory.
 
     ``limit_mb`` is in units of 10^6 bytes. With "auto", the node stops when the free memory falls

@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 
 
-class SubprocessTracker:
+class EnvSubprocessTracker:
     """Tracks the subprocesses of ``count`` environment instances. Only the thread that steps them may use it."""
 
     def __init__(self, count: int) -> None:

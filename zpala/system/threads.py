@@ -14,7 +14,7 @@ POLL_INTERVAL_S = 0.1  # interval at which a wait checks whether it should end
 _log = logging.getLogger(__name__)
 
 
-class ThreadSupervisor:
+class ThreadErrorCollector:
     """Collects the errors that end background threads, so that another thread can raise them."""
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class BackgroundThread:
     thread is a daemon, so that it doesn't keep the process alive if it hangs.
     """
 
-    def __init__(self, name: str, body: Callable[[BackgroundThread], None], supervisor: ThreadSupervisor) -> None:
+    def __init__(self, name: str, body: Callable[[BackgroundThread], None], supervisor: ThreadErrorCollector) -> None:
         self.name = name
         self.stopping = threading.Event()
         self._body = body

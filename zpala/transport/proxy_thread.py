@@ -24,7 +24,7 @@ from zpala.gossip import messages as m
 from zpala.gossip.hosts import HostList
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.topology import Topology
-from zpala.system.threads import BackgroundThread, ThreadSupervisor
+from zpala.system.threads import BackgroundThread, ThreadErrorCollector
 from zpala.transport import sockets
 from zpala.transport.authentication import Authenticator, HandshakeFailures
 from zpala.transport.links import OutgoingLinks
@@ -58,7 +58,7 @@ class Proxy:
 
     def __init__(
         self,
-        supervisor: ThreadSupervisor,
+        supervisor: ThreadErrorCollector,
         protocol: Protocol,
         hosts: HostList,
         claim: RankClaim,
@@ -270,7 +270,7 @@ class Proxy:
                     self._links.dial(rank)
                 case events.Disconnect(rank):
                     self._links.hangup(rank)
-                case events.Terminate():
+                case events.TerminateProcess():
                     self._terminate()
                 case events.ToLearner(event):
                     self.events.put(event)
@@ -286,7 +286,7 @@ class Proxy:
         return () if sent else self._protocol.on_link_lost(None, rank, now)
 
     def _send_down(
-        self, link: bytes, message: m.DownMessage, payload: events.Payload | None
+        self, link: bytes, message: m.DownMessage, payload: events.PayloadRef | None
     ) -> Iterable[events.Action]:
         """Replies over the incoming connection ``link``, and returns the gossip protocol's resulting actions."""
         parts: list[Any] = [link, codec.encode(message)]

@@ -15,7 +15,7 @@ import zmq
 
 from zpala.gossip import codec
 from zpala.gossip.hosts import Host, HostList
-from zpala.gossip.messages import Reject, Status, StatusQuery, Stop
+from zpala.gossip.messages import Reject, Status, StatusQuery, StopNodeRequest
 from zpala.gossip.phases import Phase
 from zpala.transport import dns, sockets
 from zpala.transport.authentication import explain_failure
@@ -83,7 +83,7 @@ def ask_node(
         return StatusReply(problem=NoReplyReason.NO_KEY, advice=advice)
     if not (addresses := _addresses_of(host)):
         return _unresolved(host)
-    question = codec.encode(StatusQuery() if stop is None else Stop(node=host.name, run=stop))
+    question = codec.encode(StatusQuery() if stop is None else StopNodeRequest(node=host.name, run=stop))
     failures = []
     for address in addresses:
         endpoint = sockets.endpoint(address, host.port)

@@ -9,7 +9,7 @@ from torch import nn
 from tests.rl.pretended_cuda import CPU, CUDA, install
 from tests.rl.rollouts import agent_of, resume_from
 from zpala import A2C, Context
-from zpala.node.state.averaged_model import NodeAveragedModel
+from zpala.node.state.averaged_model import TrainingStateAdapter
 from zpala.node.state.training_state import TrainingState
 
 
@@ -62,11 +62,11 @@ def test_a_late_node_gets_the_attributes_of_the_run(
     sender: torch.device, receiver: torch.device, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with install(monkeypatch):
-        model = NodeAveragedModel(TrainingState(trained_agent(sender)))
+        model = TrainingStateAdapter(TrainingState(trained_agent(sender)))
         vectors = {name: torch.zeros(size) for name, size in model.state_sizes.items()}
         extra_state = model.capture(vectors)
         agent = new_agent(receiver)
-        NodeAveragedModel(TrainingState(agent)).load_peer_state(vectors, extra_state)
+        TrainingStateAdapter(TrainingState(agent)).load_peer_state(vectors, extra_state)
         assert_trained(agent)
         assert agent.visits == 0
 

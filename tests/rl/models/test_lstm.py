@@ -20,7 +20,7 @@ from tests.rl.rollouts import (
 )
 from zpala.environments.stepping.pool import EnvironmentPool
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
-from zpala.rl.algorithms.ppo import PPO, MinibatchIndices, PPOLoss, PPOSettings, ppo_loss
+from zpala.rl.algorithms.ppo import PPO, MinibatchIndices, PPOLossTerms, PPOSettings, ppo_loss
 from zpala.rl.learning.algorithm import Context
 from zpala.rl.learning.executor import Fixed
 from zpala.rl.learning.policy_gradient_base import STATES, VALUES, PolicyGradient
@@ -238,7 +238,7 @@ def test_ppo_learns_from_every_valid_step_once_per_epoch(monkeypatch: pytest.Mon
 
     def seen(
         evaluated: LogProbsAndEntropy, new_values: Tensor, steps: Fixed, minibatch: MinibatchIndices, *others: Any
-    ) -> PPOLoss:
+    ) -> PPOLossTerms:
         cells = torch.arange(20).view(5, 4)[:, minibatch.indices].flatten()
         torch.testing.assert_close(new_values, values[cells])  # the learning rate is 0: in every epoch
         chosen.extend(cells[minibatch.valid].tolist())

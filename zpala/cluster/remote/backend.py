@@ -17,12 +17,12 @@ from typing import TypeVar
 from zpala.cluster.plan import LaunchPlan
 from zpala.cluster.reconciler import (
     STOPPED_CODES,
+    AllowTraining,
     FetchFiles,
     NodeAction,
     ObservedNodeStatus,
-    ProbePeers,
+    ProbeConnectivity,
     ProcessStage,
-    ReleaseNode,
     SignalNode,
     StartNode,
     ended,
@@ -102,9 +102,9 @@ class SshBackend:
             match action:
                 case StartNode():
                     self._start()
-                case ProbePeers(peers=peers):
+                case ProbeConnectivity(peers=peers):
                     self._probe(peers)
-                case ReleaseNode():
+                case AllowTraining():
                     self.call(type(None), "release", launch=self._plan.launch)
                     self.output.extend(self._check[0] if self._check else ())
                     self._check = None

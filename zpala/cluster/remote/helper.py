@@ -30,7 +30,7 @@ from zpala.cluster.reconciler import ProcessStage
 from zpala.cluster.remote import messages
 from zpala.cluster.remote.file_sync import PARTIAL, LocalFolder, digest_of, node_files
 from zpala.cluster.remote.messages import RelayedStatus, RemoteNodeListing, RemotePaths, RpcReply
-from zpala.cluster.status_query_backend import DirectQueryBackend
+from zpala.cluster.status_query_backend import StatusQueryBackend
 from zpala.cluster.timeouts import CLOSE_S
 from zpala.errors import Error, NetworkError
 from zpala.gossip import codec
@@ -246,7 +246,7 @@ class HelperRpcServer:
         host = next(host for host in hosts if host.name == self._name)
         key = read_key(self._folder / messages.KEY)
         try:
-            observed_status = DirectQueryBackend(host, self._directory, key, answer_s, launched=True).observe()
+            observed_status = StatusQueryBackend(host, self._directory, key, answer_s, launched=True).observe()
         except Error as error:
             return RelayedStatus(problem=str(error))
         status = None if observed_status.status is None else codec.encode(observed_status.status)

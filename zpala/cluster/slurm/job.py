@@ -32,7 +32,7 @@ from pydantic import BaseModel, ValidationError
 
 from zpala.cluster.restart_policy import RESTARTS_MAX, STABLE_S, plan_restart
 from zpala.cluster.slurm.commands import LIMIT_S, Job, RunJobCache, SlurmClient, job_file
-from zpala.cluster.slurm.script import JOB_VARIABLES, SlurmProxyClient
+from zpala.cluster.slurm.script import JOB_VARIABLES, BatchScriptSlurmClient
 from zpala.cluster.timeouts import CHECKPOINT_S
 from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, SlurmUnanswered, describe_status
 from zpala.runs.code_snapshot import snapshot_variables
@@ -387,7 +387,7 @@ def main(run: str, rank: str, checkpoint_s: str, *exported: str) -> int:
     """Supervises the node ``rank`` inside its Slurm job. ``exported`` names the environment variables of --export."""
     slurm: SlurmClient
     try:
-        slurm = SlurmProxyClient()
+        slurm = BatchScriptSlurmClient()
         slurm.import_variables([*JOB_VARIABLES, *exported])
     except Error as error:
         slurm = SlurmClient.of_this_shell()  # Outside a container, the job can call Slurm itself.

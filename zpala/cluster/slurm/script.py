@@ -136,7 +136,7 @@ def _export_lines(variables: Mapping[str, str]) -> list[str]:
     return [f"export {name}={shlex.quote(value)}" for name, value in variables.items()]
 
 
-class SlurmProxyClient(SlurmClient):
+class BatchScriptSlurmClient(SlurmClient):
     """Runs Slurm's commands by sending them to the job's batch script, because this process may be in a container."""
 
     def __init__(self) -> None:

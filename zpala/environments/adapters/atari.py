@@ -21,7 +21,7 @@ from zpala.environments.adapters.vector import VectorEnvAdapter
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.wrapping.wrappers import wrap
 from zpala.errors import UnsupportedEnvironment
-from zpala.rl.rollout import StepOutputs
+from zpala.rl.rollout import EnvStepOutputs
 
 FRAMES_PER_S = 60
 # Many games wait for the player without end. Toromanoff et al. 2019 (arXiv 1908.04683) also give up after 5 minutes.
@@ -46,7 +46,7 @@ class _Referee:
         if "max_num_frames_per_episode" in settings.args:  # The user follows a protocol of their own.
             self._idle_steps_max = math.inf
 
-    def judge(self, row: StepOutputs, lives_before: Any, lives: Any) -> NDArray[np.bool_]:
+    def judge(self, row: EnvStepOutputs, lives_before: Any, lives: Any) -> NDArray[np.bool_]:
         """Marks stuck games as truncated in ``row``, and returns a mask of them.
 
         With ``environment.life_loss``, it also marks each lost life as terminated.
@@ -95,7 +95,7 @@ class AtariVectorAdapter(VectorEnvAdapter):
         self._lengths[:] = self._referee.idle_steps[:] = 0
         return observations
 
-    def step(self, actions: NDArray[Any], row: StepOutputs) -> StepResult:
+    def step(self, actions: NDArray[Any], row: EnvStepOutputs) -> StepResult:
         lives_before = self._info["lives"]
         outcome = super().step(actions, row)
         self._lengths = np.where(row.terminated | row.truncated, 0, self._lengths + 1)
@@ -131,7 +131,7 @@ class SingleAtariAdapter(SingleEnvAdapter):
         self._referee.idle_steps[:] = 0
         return super().reset(seeds)
 
-    def step(self, actions: NDArray[Any], row: StepOutputs) -> StepResult:
+    def step(self, actions: NDArray[Any], row: EnvStepOutputs) -> StepResult:
         lives_before = self._emulator.lives()
         outcome = super().step(actions, row)
         if self._referee.judge(row, lives_before, self._emulator.lives()).any():

@@ -22,7 +22,7 @@ from zpala.environments.step_validation import NonFiniteError, finite_reward, va
 from zpala.environments.wrapping.attribute_overrides import AttributeUpdater
 from zpala.environments.wrapping.wrappers import inner_rewards
 from zpala.errors import UnsupportedEnvironment
-from zpala.rl.rollout import StepOutputs
+from zpala.rl.rollout import EnvStepOutputs
 from zpala.rl.spec import MASK
 
 MASK_METHOD = "action_masks"  # The method that offers a mask to sb3-contrib's MaskablePPO.
@@ -72,7 +72,7 @@ class EnvAdapter(ABC):
         """Writes the observations in ``first``, the result of ``reset``, into the observation array ``rows``."""
 
     @abstractmethod
-    def step(self, actions: NDArray[Any], row: StepOutputs) -> StepResult:
+    def step(self, actions: NDArray[Any], row: EnvStepOutputs) -> StepResult:
         """Steps the environment once, and copies the results into ``row``, because it may reuse its arrays."""
 
     @abstractmethod
@@ -86,7 +86,7 @@ class EnvAdapter(ABC):
     def step_info(self) -> Any:
         """Returns the first environment's ``info`` of the latest step."""
 
-    def remember(self, actions: NDArray[Any], row: StepOutputs) -> None:
+    def remember(self, actions: NDArray[Any], row: EnvStepOutputs) -> None:
         """Updates the moving averages of past actions, and writes them into the observations of the step ``row``.
 
         It does nothing unless ``environment.action_memory`` is on.
@@ -153,7 +153,7 @@ class SingleEnvAdapter(EnvAdapter):
         self._observation = observation
         self.store(observation, self._mask(observation, info), rows, terminated=False)
 
-    def step(self, actions: NDArray[Any], row: StepOutputs) -> StepResult:
+    def step(self, actions: NDArray[Any], row: EnvStepOutputs) -> StepResult:
         returned = values_of("step", self.env.step(actions[0]))
         observation, reward, terminated, truncated, info = returned
         self._observation = observation

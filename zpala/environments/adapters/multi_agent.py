@@ -22,7 +22,7 @@ from zpala.environments.adapters.base import EnvAdapter, StepResult, mask_of
 from zpala.environments.adapters.episode_metrics import mean_info, metrics_of
 from zpala.environments.step_validation import NonFiniteError, finite_reward, values_of
 from zpala.errors import UnsupportedEnvironment
-from zpala.rl.rollout import StepOutputs
+from zpala.rl.rollout import EnvStepOutputs
 
 # The SuperSuit wrapper that gives all agents the same space, for error messages.
 _PADDING = {"observation_space": "pad_observations_v0", "action_space": "pad_action_space_v0"}
@@ -90,7 +90,7 @@ class PettingZooAdapter(EnvAdapter):
         observations, infos = first
         self._store_agents(self._active, observations, infos, {}, rows)
 
-    def step(self, actions: NDArray[Any], row: StepOutputs) -> StepResult:
+    def step(self, actions: NDArray[Any], row: EnvStepOutputs) -> StepResult:
         returned = self.env.step({agent: actions[self._slots[agent]] for agent in self._listed_agents()})
         observations, rewards, terminations, truncations, infos = _checked_dictionaries("step", returned)
         self._step_infos = infos

@@ -20,7 +20,7 @@ from zpala.environments.adapters.base import EnvAdapter, StepResult
 from zpala.environments.adapters.episode_metrics import last_info, metrics_of
 from zpala.environments.step_validation import REWARD_MAX, NonFiniteError, values_of
 from zpala.errors import UnsupportedEnvironment
-from zpala.rl.rollout import StepOutputs
+from zpala.rl.rollout import EnvStepOutputs
 from zpala.rl.spec import MASK
 
 NAME_ONE_ENVIRONMENT = "name a factory that returns one gymnasium.Env or a pettingzoo.ParallelEnv"
@@ -58,7 +58,7 @@ class VectorEnvAdapter(EnvAdapter):
         if problem := self.format.not_finite(rows):
             raise NonFiniteError(problem)
 
-    def step(self, actions: NDArray[Any], row: StepOutputs) -> StepResult:
+    def step(self, actions: NDArray[Any], row: EnvStepOutputs) -> StepResult:
         returned = values_of("step", self.env.step(actions))
         observations, rewards, terminated, truncated, self._info = returned
         stepped = ~self._resetting
@@ -105,7 +105,7 @@ class VectorEnvAdapter(EnvAdapter):
             for i, mask in enumerate(self._info.get(MASK, [None] * len(rows))):
                 self.format.pack_mask(rows[i], mask, bool(terminal[i]))
 
-    def _end_episode(self, i: int, row: StepOutputs) -> Mapping[str, float]:
+    def _end_episode(self, i: int, row: EnvStepOutputs) -> Mapping[str, float]:
         """Writes the final observation of environment ``i``, and returns its episode's metrics."""
         if self._resets_on_next_step:
             row.final_observation[i] = row.next_observation[i]
@@ -121,7 +121,7 @@ class VectorEnvAdapter(EnvAdapter):
         return metrics_of(last_info(self._info, i, len(row.valid)))
 
     def _drop_not_finite(
-        self, row: StepOutputs, rewards: NDArray[np.float64], ended: dict[int, Any]
+        self, row: EnvStepOutputs, rewards: NDArray[np.float64], ended: dict[int, Any]
     ) -> NonFiniteError | None:
         """Marks each sub-environment's step that has NaN or infinity as invalid, and returns the error or None.
 

@@ -21,7 +21,7 @@ from zpala.environments.spaces.observations import ONE_HOT_MAX, ObservationEncod
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.action_spaces import Actions, Box
 from zpala.rl.observation_layout import unpack
-from zpala.rl.rollout import Rollout, StepOutputs
+from zpala.rl.rollout import EnvStepOutputs, Rollout
 from zpala.rl.spec import MASK, EnvironmentSpec
 
 
@@ -51,7 +51,7 @@ class StorageFormat:
         plain_spaces = (_plain(self.observation_space), _plain(self.action_space))
         return StorageFormat, (self.spec, *plain_spaces, self.agents)
 
-    def empty_row(self, num_envs: int) -> StepOutputs:
+    def empty_row(self, num_envs: int) -> EnvStepOutputs:
         columns = self.spec.num_slots(num_envs)
         return Rollout(self.spec, 1, columns).row(0, 0, columns)
 

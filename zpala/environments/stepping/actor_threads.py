@@ -20,7 +20,7 @@ from zpala.environments.stepping.crashes import Crash
 from zpala.environments.stepping.env_runner import EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
 from zpala.environments.stepping.timeouts import EnvCallKind, EnvCallTimeouts
 from zpala.environments.stepping.worker import WorkerLost, WorkerProcess
-from zpala.rl.rollout import StepOutputs
+from zpala.rl.rollout import EnvStepOutputs
 from zpala.system.process_tuning import flush_denormals
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.transport import sockets
@@ -49,7 +49,7 @@ class ActorThread:
         self._runner = None if in_worker else EnvRunner(job, self._announce)
         self._worker: WorkerProcess | None = None
         self._needs_new_worker = False
-        self._work: tuple[RunnerRequest, StepOutputs | None]
+        self._work: tuple[RunnerRequest, EnvStepOutputs | None]
         self._result: RunnerReply | BaseException
         self._abandoned: tuple[ActiveEnvCall, str] | None = None  # an abandoned call, and the reason
         self._is_stopping = False
@@ -63,7 +63,7 @@ class ActorThread:
 
     # ---- in the pool's thread --------------------------------------------------------------------
 
-    def send(self, request: RunnerRequest, row: StepOutputs | None) -> None:
+    def send(self, request: RunnerRequest, row: EnvStepOutputs | None) -> None:
         """Passes ``request`` to the actor's thread without blocking. The thread writes step results into ``row``."""
         self._work = (request, row)
         self.socket.send(b"", zmq.DONTWAIT)
@@ -133,7 +133,7 @@ class ActorThread:
             self._result = error
         self._end_call()
 
-    def _serve_in_worker(self, request: RunnerRequest, row: StepOutputs | None) -> RunnerReply:
+    def _serve_in_worker(self, request: RunnerRequest, row: EnvStepOutputs | None) -> RunnerReply:
         if self._needs_new_worker:
             self._close_worker()
         if request.starts:

@@ -31,9 +31,9 @@ from zpala.environments.stepping.timeouts import EnvCallKind
 from zpala.environments.wrapping.attribute_overrides import Arguments
 from zpala.environments.wrapping.wrapper_state import WrapperState, is_finite, load_wrapper_state, read_wrapper_state
 from zpala.errors import ConfigError, UnsupportedEnvironment
-from zpala.rl.rollout import StepOutputs
+from zpala.rl.rollout import EnvStepOutputs
 from zpala.system.global_state import preserve_global_state, preserved_random_states
-from zpala.system.subprocess_tracker import SubprocessTracker
+from zpala.system.subprocess_tracker import EnvSubprocessTracker
 
 STATE_COPY_SHARE = 0.01  # The largest fraction of the time that copying wrappers' states may take.
 # Only Linux counts the resource usage of a single thread.
@@ -162,12 +162,12 @@ class EnvRunner:
         self._simulators: dict[int, EnvAdapter] = {}
         self._controllers: dict[int, ControllerRunner] = {}
         self._broken: set[int] = set()
-        self._programs = SubprocessTracker(job.simulators)
+        self._programs = EnvSubprocessTracker(job.simulators)
         self._next_copy_at = 0.0
         self._call = EnvCallKind.CREATE  # the latest call that was announced
         self._preflight_calls: list[int] | None = None  # each instance's call count, in a preflight check
 
-    def serve(self, request: RunnerRequest, row: StepOutputs | None, reply: RunnerReply) -> None:
+    def serve(self, request: RunnerRequest, row: EnvStepOutputs | None, reply: RunnerReply) -> None:
         """Carries out ``request``. Step results go into the rollout row ``row``, and all others into ``reply``."""
         if not request.is_preflight:
             self._preflight_calls = None
@@ -190,7 +190,7 @@ class EnvRunner:
             with suppress(KeyboardInterrupt):  # Each solver may report the same Ctrl-C.
                 self._close(number)
 
-    def _serve(self, request: RunnerRequest, row: StepOutputs | None, reply: RunnerReply) -> None:
+    def _serve(self, request: RunnerRequest, row: EnvStepOutputs | None, reply: RunnerReply) -> None:
         for start in request.starts:
             try:
                 self._start(start, request, reply)
@@ -256,7 +256,7 @@ class EnvRunner:
             reply.acting[number] = simulator.acting
 
     def _step(
-        self, number: int, actions: NDArray[Any], row: StepOutputs, request: RunnerRequest, reply: RunnerReply
+        self, number: int, actions: NDArray[Any], row: EnvStepOutputs, request: RunnerRequest, reply: RunnerReply
     ) -> None:
         simulator = self._simulators[number]
         self._begin_call(number, EnvCallKind.STEP)

@@ -46,7 +46,7 @@ from zpala.environments.stepping.worker import INTERRUPT_S
 from zpala.environments.wrapping.attribute_overrides import ANY_NAME, Arguments
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
-from zpala.rl.rollout import StepOutputs
+from zpala.rl.rollout import EnvStepOutputs
 from zpala.rl.seeding import next_seed
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.wait_notices import FIRST_NOTICE_S, WaitNotices
@@ -81,14 +81,14 @@ class PoolOptions:
 
 
 @dataclass(slots=True, eq=False)
-class ActorGroup:
+class ActorEnvGroup:
     """The environment instances that one actor thread steps together, and the pool's bookkeeping for them."""
 
     actor: ActorThread
     simulators: range  # their indices in the pool
     retry_states: list[RestartBackoff]
     columns: slice = field(init=False)  # the group's slots in the rollout
-    row: StepOutputs = field(init=False)  # the group's slice of the row of its latest step
+    row: EnvStepOutputs = field(init=False)  # the group's slice of the row of its latest step
     request: RunnerRequest | None = None  # the request in flight
     is_stepping: bool = False  # ``send`` has begun a step that ``recv`` hasn't returned yet.
     sent_at: float = 0.0
@@ -109,7 +109,7 @@ class ActorGroup:
 class ReadyGroups(NamedTuple):
     """The result of ``EnvironmentPool.recv``: the actor groups that have finished a step, and the ended episodes."""
 
-    groups: list[ActorGroup]
+    groups: list[ActorEnvGroup]
     episodes: list[Episode]
 
 
@@ -125,7 +125,7 @@ class EnvironmentPool:
     """
 
     format: StorageFormat  # ``start`` sets it.
-    row: StepOutputs  # ``start`` and ``step`` write into it.
+    row: EnvStepOutputs  # ``start`` and ``step`` write into it.
 
     def __init__(
         self,
@@ -169,14 +169,14 @@ class EnvironmentPool:
         self._notices = WaitNotices()
         self._checked_at = threads.now()
         self._idle_s = 0.0  # the time that the caller has waited since the last successful step
-        self.groups: list[ActorGroup] = []
+        self.groups: list[ActorEnvGroup] = []
         for first, last in pairwise(count * number // actors for number in range(actors + 1)):
             actor = options.kept if first == 0 else None
             if actor is None:
                 atari_threads = max(1, options.threads // actors)
                 job = RunnerSpec(settings, last - first, self._size, atari_threads, options.avoids_main_thread)
                 actor = threads.actor(job, self.uses_workers, self._limits)
-            self.groups.append(ActorGroup(actor, range(first, last), self._retry_states[first:last]))
+            self.groups.append(ActorEnvGroup(actor, range(first, last), self._retry_states[first:last]))
 
     def __enter__(self) -> Self:
         return self
@@ -207,13 +207,13 @@ class EnvironmentPool:
             self._receive(POLL_INTERVAL_S)
         self.set_args(self._args)
 
-    def write_into(self, row: StepOutputs) -> None:
+    def write_into(self, row: EnvStepOutputs) -> None:
         """Copies the current observations into the rollout row ``row``, and points every actor group's output at it."""
         for group in self.groups:
             row.next_observation[group.columns] = group.row.next_observation
             group.row = row.part(group.columns)
 
-    def send(self, groups: Sequence[ActorGroup], actions: NDArray[Any], row: StepOutputs) -> None:
+    def send(self, groups: Sequence[ActorEnvGroup], actions: NDArray[Any], row: EnvStepOutputs) -> None:
         """Begins an environment step in each of the actor ``groups`` without blocking. None may be stepping already.
 
         ``actions`` and ``row`` cover the rollout columns of all environments. The caller must not access a
@@ -237,14 +237,14 @@ class EnvironmentPool:
         groups = self._receive(wait_s)
         return ReadyGroups(groups, self.take_episodes())
 
-    def has_stepped(self, groups: Sequence[ActorGroup]) -> bool:
+    def has_stepped(self, groups: Sequence[ActorEnvGroup]) -> bool:
         """Returns whether all actor ``groups`` have finished their step, and any environment of the pool is running."""
         for group in groups:
             if group.request is not None and (self._options.deterministic or group.is_up):
                 return False
         return any(group.is_up for group in self.groups)
 
-    def step(self, actions: NDArray[Any], row: StepOutputs | None = None) -> list[Episode]:
+    def step(self, actions: NDArray[Any], row: EnvStepOutputs | None = None) -> list[Episode]:
         """Steps all environments synchronously, and returns the episodes that have ended.
 
         The step's results are written into ``row``, or by default into ``self.row``.
@@ -264,7 +264,7 @@ class EnvironmentPool:
             self._receive(POLL_INTERVAL_S)
         return self._answer
 
-    def take_last_steps(self) -> list[ActorGroup]:
+    def take_last_steps(self) -> list[ActorEnvGroup]:
         """Returns the actor groups that have finished a step without a crash since the last ``recv``.
 
         It is meant for shutdown: afterwards, the caller may only ``close`` the pool.
@@ -372,14 +372,14 @@ class EnvironmentPool:
 
     # ---- requests and replies --------------------------------------------------------------------
 
-    def _request(self, group: ActorGroup, **work: Any) -> None:
+    def _request(self, group: ActorEnvGroup, **work: Any) -> None:
         options = self._options
         group.request = RunnerRequest(
             self._args, copies_states=options.deterministic, is_preflight=options.is_preflight, **work
         )
         group.actor.send(group.request, group.row if "steps" in work else None)
 
-    def _start_due(self, group: ActorGroup, now: float) -> None:
+    def _start_due(self, group: ActorEnvGroup, now: float) -> None:
         """Asks the group's idle actor to start each environment instance that is down, after its retry backoff."""
         starts = []
         for number, (simulator, retry_state) in enumerate(zip(group.simulators, group.retry_states, strict=True)):
@@ -400,7 +400,7 @@ class EnvironmentPool:
         if starts:
             self._request(group, starts=starts)
 
-    def _receive(self, wait_s: float) -> list[ActorGroup]:
+    def _receive(self, wait_s: float) -> list[ActorEnvGroup]:
         """Processes the actors' replies, and returns the actor groups that have finished a step.
 
         First, each idle group without a running environment instance starts those whose retry backoff has expired.
@@ -433,7 +433,7 @@ class EnvironmentPool:
             self._check_calls(now)
         return finished
 
-    def _take_reply(self, group: ActorGroup, reply: RunnerReply) -> None:
+    def _take_reply(self, group: ActorEnvGroup, reply: RunnerReply) -> None:
         request = group.request
         assert request is not None  # noqa: S101
         group.request = None
@@ -459,7 +459,7 @@ class EnvironmentPool:
         if request.steps and (reply.crashes or len(request.steps) < len(group.retry_states)):
             self._start_due(group, now)
 
-    def _take_start(self, group: ActorGroup, started: EnvStartResult, args: Arguments) -> None:
+    def _take_start(self, group: ActorEnvGroup, started: EnvStartResult, args: Arguments) -> None:
         if self._placeholder is None:
             self._allocate(started)
         own_row = self._row_of(group, started.simulator)
@@ -489,7 +489,7 @@ class EnvironmentPool:
             group.columns = slice(width * group.simulators.start, width * group.simulators.stop)
             group.row = self.row.part(group.columns)
 
-    def _take_steps(self, group: ActorGroup, reply: RunnerReply, args: Arguments, now: float) -> None:
+    def _take_steps(self, group: ActorEnvGroup, reply: RunnerReply, args: Arguments, now: float) -> None:
         first = self._size * group.simulators.start
         self._episode_tracker.add(slice(first, first + len(reply.stepped)), reply.rewards, reply.stepped)
         for index, metrics in reply.ended.items():
@@ -508,7 +508,7 @@ class EnvironmentPool:
         weight = _SMOOTHING if group.step_s else 1.0
         group.step_s += weight * (now - group.sent_at - group.step_s)
 
-    def _leave_out(self, group: ActorGroup, numbers: range | set[int]) -> None:
+    def _leave_out(self, group: ActorEnvGroup, numbers: range | set[int]) -> None:
         """Marks the latest step as invalid for the environment instances with the indices ``numbers`` in ``group``."""
         for number in numbers:
             row = self._row_of(group, number)
@@ -518,7 +518,7 @@ class EnvironmentPool:
 
     # ---- failures --------------------------------------------------------------------------------
 
-    def _take_crash(self, group: ActorGroup, crash: Crash, args: Arguments, now: float) -> None:
+    def _take_crash(self, group: ActorEnvGroup, crash: Crash, args: Arguments, now: float) -> None:
         """Ends the episodes that an environment instance's crash has interrupted, and schedules its restart."""
         simulator = group.simulators[crash.simulator]
         retry_state = self._retry_states[simulator]
@@ -534,7 +534,7 @@ class EnvironmentPool:
         longest = max(self._episode_tracker.longest, int(self._episode_tracker.lengths.max()))
         self._monitor.judge(crash, where, self._retry_states, longest, now)
 
-    def _penalise(self, group: ActorGroup, crash: Crash, penalty: float) -> None:
+    def _penalise(self, group: ActorEnvGroup, crash: Crash, penalty: float) -> None:
         """Stores a terminal step with reward ``-penalty`` for each environment that may have caused the crash.
 
         A penalised crash also resets the instance's failure count, so its retry has no backoff.
@@ -551,7 +551,7 @@ class EnvironmentPool:
             self._episode_tracker.add(self._environments(simulator)[index], -penalty, True)
             self._retry_states[simulator].failures = 0
 
-    def _cut_off(self, group: ActorGroup, number: int, args: Arguments) -> None:
+    def _cut_off(self, group: ActorEnvGroup, number: int, args: Arguments) -> None:
         """Truncates the running episodes of instance ``number`` of ``group``, which has crashed or lost its worker.
 
         ``args`` are the attribute overrides of the next episodes.
@@ -603,7 +603,7 @@ class EnvironmentPool:
     def _environments(self, simulator: int) -> range:
         return range(simulator * self._size, (simulator + 1) * self._size)
 
-    def _row_of(self, group: ActorGroup, number: int) -> StepOutputs:
+    def _row_of(self, group: ActorEnvGroup, number: int) -> EnvStepOutputs:
         width = self.format.spec.num_slots(self._size)
         return group.row.part(slice(number * width, (number + 1) * width))
 
@@ -637,7 +637,7 @@ class EnvironmentPool:
                 return self._describe(group, active_call, now)
         return "the simulators"
 
-    def _describe(self, group: ActorGroup, active_call: ActiveEnvCall, now: float) -> str:
+    def _describe(self, group: ActorEnvGroup, active_call: ActiveEnvCall, now: float) -> str:
         name = self._name(group.simulators[active_call.simulator])
         limit_s = self._limits.limit_s(active_call.call)
         waited_s = now - active_call.since

@@ -1,7 +1,7 @@
 """Runs an ``EnvRunner`` in another process, called a worker.
 
 Workers are for environment instances that are slow, need a process of their own, or may hang or crash in native
-code. An actor sends a ``RunnerRequest``, and the worker answers with a ``WorkerMessage`` before each call of an
+code. An actor sends a ``RunnerRequest``, and the worker answers with a ``WorkerReply`` before each call of an
 environment instance and at the end. So a worker that dies loses only the call that it was making.
 """
 
@@ -26,7 +26,7 @@ from zpala.environments.name_resolution import resolve
 from zpala.environments.stepping.env_runner import Announce, EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
 from zpala.environments.stepping.timeouts import EnvCallKind
 from zpala.errors import ConfigError
-from zpala.rl.rollout import StepOutputs
+from zpala.rl.rollout import EnvStepOutputs
 from zpala.rl.seeding import seed_process
 from zpala.system.child_process import ChildProcess, start_fork_server
 from zpala.system.process_tuning import flush_denormals
@@ -39,12 +39,12 @@ _INTERRUPT = signal.SIGUSR2  # It raises KeyboardInterrupt in the worker's activ
 _THREAD_VARIABLES = tuple(f"{name}_NUM_THREADS" for name in ("OMP", "OPENBLAS", "MKL", "NUMBA"))
 
 
-class WorkerMessage(NamedTuple):
+class WorkerReply(NamedTuple):
     """A worker process's partial or complete reply to a request, with the environment call that it makes next."""
 
     reply: RunnerReply  # the results so far
     columns: slice  # the slots of the instance that has just stepped
-    row: StepOutputs | None  # the step's values for these slots
+    row: EnvStepOutputs | None  # the step's values for these slots
     next_call: tuple[int, EnvCallKind] | None  # None means that the reply is complete.
 
 
@@ -67,7 +67,7 @@ class WorkerProcess:
         self._process = ChildProcess(_main, job, start_method=start_fork_server(__name__))
         _limit_transfers(self._process.connection, job.settings.start_limit_s)
 
-    def serve(self, request: RunnerRequest, row: StepOutputs | None) -> None:
+    def serve(self, request: RunnerRequest, row: EnvStepOutputs | None) -> None:
         """Runs ``request`` in the worker process, and copies the step results into the rollout row ``row``.
 
         If it raises ``WorkerLost``, ``self.reply`` and ``row`` keep the results of the completed environment calls.
@@ -100,7 +100,7 @@ class WorkerProcess:
                     self._announce(*next_call)
                     deadline = None
 
-    def _receive(self, deadline: float | None = None) -> WorkerMessage:
+    def _receive(self, deadline: float | None = None) -> WorkerReply:
         """Waits for the worker's next message. Raises WorkerLost if the worker dies or ``deadline`` passes.
 
         The pool enforces the timeouts of environment calls through ``is_abandoned``, which has the same effect.
@@ -110,7 +110,7 @@ class WorkerProcess:
         with suppress(EOFError, OSError):
             while not has_ended:
                 if connection.poll(POLL_INTERVAL_S):
-                    progress: WorkerMessage = connection.recv()
+                    progress: WorkerReply = connection.recv()
                     return progress
                 if self._is_abandoned() or (deadline and time.monotonic() > deadline):
                     raise WorkerLost("it was given up")
@@ -166,7 +166,7 @@ class _Server:
         self._job = job
         self._runner = EnvRunner(job, self._announce)
         self._reply = RunnerReply.empty(job)
-        self._row: StepOutputs | None = None
+        self._row: EnvStepOutputs | None = None
         self._stepping: int | None = None  # the environment instance whose step has not been sent yet
         self._expected: tuple[int, EnvCallKind] | None = None  # a call that the actor has already announced
         self._is_closing = False
@@ -225,7 +225,7 @@ class _Server:
             row = self._row.part(columns)
             self._stepping = None
         try:
-            self._actor.send(WorkerMessage(self._reply, columns, row, next_call))
+            self._actor.send(WorkerReply(self._reply, columns, row, next_call))
         except OSError:
             self.interrupt()  # The actor is gone. Raising OSError would count as an instance's crash.
 

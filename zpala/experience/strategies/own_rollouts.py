@@ -10,7 +10,7 @@ from typing import Protocol
 
 from zpala.experience.progress_counters import ProgressCounters
 from zpala.experience.strategies.pending_steps import Batch
-from zpala.experience.strategies.strategy import TURN_S, BatchingSettings, EnvironmentStepper, GossipLink, Strategy
+from zpala.experience.strategies.strategy import TURN_S, BatchRoundSettings, EnvironmentStepper, GossipLink, Strategy
 from zpala.gossip.messages import ExperienceLogId
 
 
@@ -37,7 +37,7 @@ class OwnRollouts(Strategy):
 
     def __init__(
         self,
-        settings: BatchingSettings,
+        settings: BatchRoundSettings,
         log: ExperienceLogId,
         progress: ProgressCounters,
         scaling: LearningRateScaling,

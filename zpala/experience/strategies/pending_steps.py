@@ -41,7 +41,7 @@ class ConsumerOffsets(BaseModel):
     logs: Positions = []
 
 
-class PendingSteps:
+class UnconsumedSteps:
     """Queues the transitions that no update has consumed yet, and passes each to ``on_used`` once it is consumed.
 
     ``streams`` has one queue for each experience log and slot. A slot is an environment, or one agent in one.

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from zpala.experience.progress_counters import ProgressCounters
 from zpala.experience.strategies.pending_steps import Batch, EncodedTransition, Stream
 from zpala.experience.strategies.sharing import RoundDecision, SharingStrategy
-from zpala.experience.strategies.strategy import BatchingSettings
+from zpala.experience.strategies.strategy import BatchRoundSettings
 from zpala.gossip.messages import BatchRoundStatus, ExperienceLogId
 
 # The limit on policy lag: with peers, no node learns from a transition whose action was chosen more than this many
@@ -40,7 +40,7 @@ class SharedBatch(SharingStrategy):
 
     def __init__(
         self,
-        settings: BatchingSettings,
+        settings: BatchRoundSettings,
         log: ExperienceLogId,
         slots: int,
         progress: ProgressCounters,

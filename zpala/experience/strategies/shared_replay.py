@@ -15,9 +15,9 @@ import math
 from collections.abc import Callable
 
 from zpala.experience.progress_counters import ProgressCounters
-from zpala.experience.strategies.pending_steps import Batch, EncodedTransition, PendingSteps, Stream
+from zpala.experience.strategies.pending_steps import Batch, EncodedTransition, Stream, UnconsumedSteps
 from zpala.experience.strategies.sharing import SharingStrategy
-from zpala.experience.strategies.strategy import BatchingSettings, EnvironmentStepper, GossipLink
+from zpala.experience.strategies.strategy import BatchRoundSettings, EnvironmentStepper, GossipLink
 from zpala.gossip.messages import ExperienceLogId
 
 
@@ -28,7 +28,7 @@ class SharedReplay(SharingStrategy):
 
     def __init__(
         self,
-        settings: BatchingSettings,
+        settings: BatchRoundSettings,
         log: ExperienceLogId,
         slots: int,
         progress: ProgressCounters,
@@ -38,7 +38,7 @@ class SharedReplay(SharingStrategy):
         self._paid_steps = 0  # the env_steps of this round whose optimiser steps have been made
         self._skipped: Batch = {}
         # These consumer offsets track the transitions that batches have already put into the replay buffer.
-        self._buffered = PendingSteps(lambda stream, steps: None)
+        self._buffered = UnconsumedSteps(lambda stream, steps: None)
 
     def join(self, link: GossipLink) -> None:
         # The transitions before these offsets may already be in a replay buffer from a checkpoint.

@@ -15,7 +15,7 @@ from enum import Enum, auto
 
 from zpala.experience.progress_counters import ProgressCounters
 from zpala.experience.strategies.pending_steps import Batch, Stream
-from zpala.experience.strategies.strategy import TURN_S, BatchingSettings, EnvironmentStepper, GossipLink, Strategy
+from zpala.experience.strategies.strategy import TURN_S, BatchRoundSettings, EnvironmentStepper, GossipLink, Strategy
 from zpala.gossip.events import ClusterView
 from zpala.gossip.experience_replication import DIGEST_INTERVAL_S
 from zpala.gossip.messages import BatchRoundStatus, ExperienceLogId
@@ -47,7 +47,7 @@ class SharingStrategy(Strategy):
 
     def __init__(
         self,
-        settings: BatchingSettings,
+        settings: BatchRoundSettings,
         log: ExperienceLogId,
         slots: int,
         progress: ProgressCounters,

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Protocol
 
 from zpala.experience.progress_counters import ProgressCounters
-from zpala.experience.strategies.pending_steps import Batch, ConsumerOffsets, EncodedTransition, PendingSteps, Stream
+from zpala.experience.strategies.pending_steps import Batch, ConsumerOffsets, EncodedTransition, Stream, UnconsumedSteps
 from zpala.gossip.events import ApplyAveragingDelta, ClusterView
 from zpala.gossip.messages import STEPS_MAX, BatchRoundStatus, ExperienceLogId
 
@@ -39,7 +39,7 @@ TURN_S = 0.1  # ``advance`` waits at most this long, so that the node can serve 
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BatchingSettings:
+class BatchRoundSettings:
     """The settings for the size and timing of a strategy's rounds. A round collects the batch for one update."""
 
     num_steps: int  # the rows of a batch
@@ -114,12 +114,12 @@ class Strategy(ABC):
     SHARES_STEPS: ClassVar[bool] = False
 
     def __init__(
-        self, settings: BatchingSettings, log: ExperienceLogId, slots: int, progress: ProgressCounters
+        self, settings: BatchRoundSettings, log: ExperienceLogId, slots: int, progress: ProgressCounters
     ) -> None:
         self.settings = settings
         self.log = log
         self.progress = progress
-        self.steps = PendingSteps(self._keep_for_reuse)
+        self.steps = UnconsumedSteps(self._keep_for_reuse)
         self.size = settings.num_steps * settings.slots  # the env_steps of a round
         self.follows = False  # whether this node learns too slowly, and so only collects and loads its peers' models
         self._slots = slots

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import ActorGroup, EnvironmentPool
+from zpala.environments.stepping.pool import ActorEnvGroup, EnvironmentPool
 from zpala.experience.log import ExperienceLog
 from zpala.experience.strategies.pending_steps import Batch
 from zpala.experience.strategies.strategy import GossipLink
@@ -146,7 +146,7 @@ class LockStepCollector(_Stepping):
         is_logged = self.log.is_kept
         batches = [pool.groups] if pool.uses_workers else [[group] for group in pool.groups]
 
-        def wait(groups: Sequence[ActorGroup], rows: int) -> None:
+        def wait(groups: Sequence[ActorEnvGroup], rows: int) -> None:
             episodes: list[Episode] = []
             self.progress.open_env_steps = env_steps = round(rows * rollout.num_envs * self._valid_share)
             try:
@@ -262,7 +262,7 @@ class AsyncCollector(_Stepping):
             return self.rollout
         return new_rollout(self.algorithm, self.buffer.spec, rows, slots)
 
-    def _log_steps(self, groups: Sequence[ActorGroup]) -> None:
+    def _log_steps(self, groups: Sequence[ActorEnvGroup]) -> None:
         valid = self.buffer.arrays()["valid"][0]
         finished = [n for group in groups for n in range(group.columns.start, group.columns.stop)]
         slots = [n for n in finished if valid[n]]
@@ -271,7 +271,7 @@ class AsyncCollector(_Stepping):
             rows = np.zeros(len(slots), np.int64)
             self.log.append(self.log.format.records(self.buffer, self._stamps, rows, np.array(slots)), is_new=True)
 
-    def _step(self, idle: Sequence[ActorGroup]) -> None:
+    def _step(self, idle: Sequence[ActorEnvGroup]) -> None:
         """Chooses actions for the ``idle`` groups of environments, and sends the actions to the pool.
 
         The single forward pass may cover busy groups, too; their results are dropped.

@@ -34,7 +34,7 @@ from zpala.experience.progress_counters import ProgressCounters
 from zpala.experience.replay import LogReplayBuffer
 from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.sharing import SharingStrategy
-from zpala.experience.strategies.strategy import BatchingSettings, Strategy
+from zpala.experience.strategies.strategy import BatchRoundSettings, Strategy
 from zpala.experience.transition_records import IMPORTED, VERSION, StepFormat, Steps
 from zpala.gossip.events import TransitionChunk
 from zpala.gossip.messages import ExperienceLogId
@@ -116,7 +116,7 @@ def open_log(
     held_steps = max(held_steps, HELD_ROUNDS * round_steps)
     # Which transitions PPO reuses must not depend on how many nodes this node knew at its start.
     usable_steps = held_steps if isinstance(algorithm, OffPolicy) else max(held_steps, AUTO_BYTES // step_bytes)
-    round_settings = BatchingSettings(
+    round_settings = BatchRoundSettings(
         num_steps=config.algorithm.num_steps,
         slots=run_slots,
         shortest=shortest,
@@ -139,7 +139,7 @@ def _build_strategy(
     config: Config,
     spec: EnvironmentSpec,
     algorithm: Algorithm,
-    round_settings: BatchingSettings,
+    round_settings: BatchRoundSettings,
     log: ExperienceLogId,
     slots: int,
     hosts: int,

@@ -43,7 +43,7 @@ from zpala.runs.directory import ResumeMode, node_path
 from zpala.runs.manifest import make_manifest
 from zpala.system.child_process import stop_fork_server
 from zpala.system.device_choice import choose_device
-from zpala.system.memory import MemoryLimit, free_bytes, total_bytes
+from zpala.system.memory import MemoryLimitCheck, free_bytes, total_bytes
 from zpala.system.process_tuning import prepare_process, share_of_cores
 from zpala.system.slurm_allocation import allocated_cores, lacks_gpu
 from zpala.system.wait_notices import waiting_for
@@ -108,7 +108,7 @@ class NodeSetup:
         position = sum(rank < self.claim.rank for rank in local_ranks)
         self._device_choice = choose_device(config.node.device, position)
         self.device = self._device_choice.device
-        self.memory = MemoryLimit(config.node.max_memory_mb, total_bytes())
+        self.memory = MemoryLimitCheck(config.node.max_memory_mb, total_bytes())
         # Other nodes on this machine may already have taken their share of the memory.
         available = min(total_bytes(), nodes_here * free_bytes())
         check_memory(self.config, self.spec, nodes_here, available)

@@ -21,7 +21,7 @@ COUNTER_MAX = 2**62  # A counter that outgrows int64 can't be saved any more.
 _log = logging.getLogger(__name__)
 
 
-class NodeAveragedModel:
+class TrainingStateAdapter:
     """Adapts a node's ``TrainingState`` to ``AveragedModel``, so that gossip can average it and copy it to peers.
 
     Parameters and optimiser state are sent as vectors. The rest (``extra_state``) is sent as bytes: a line of JSON with

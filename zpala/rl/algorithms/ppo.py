@@ -74,7 +74,7 @@ RETURNS = "returns"
 WEIGHTS = "importance weights"  # The space avoids a name clash with a subclass's tensors.
 LOSS_INPUTS = ACTIONS, LOG_PROBABILITIES, VALUES, RETURNS, WEIGHTS
 
-# Names of the statistics of one minibatch: the terms of ``PPOLoss``, then the gradient's norm.
+# Names of the statistics of one minibatch: the terms of ``PPOLossTerms``, then the gradient's norm.
 STATISTICS = ("policy_loss", "value_loss", "entropy", "approx_kl", "clip_fraction", "grad_norm")
 
 
@@ -303,7 +303,7 @@ class PPO(PolicyGradient):
         return min(max(math.floor(2.0 * horizon), steps_min), settings.num_steps)
 
 
-class PPOLoss(NamedTuple):
+class PPOLossTerms(NamedTuple):
     """PPO's total loss, policy loss, value loss, entropy, KL and clip fraction, as f32 scalars."""
 
     total: Tensor
@@ -321,7 +321,7 @@ def ppo_loss(
     minibatch: MinibatchIndices,
     settings: PPOSettings,
     entropy_coefficient: float | Tensor,
-) -> PPOLoss:
+) -> PPOLossTerms:
     """Computes PPO's loss as a mean over the valid steps of a minibatch.
 
         total = -mean(min(ratio A, clip(ratio) A)) + value_coefficient mean((R - V)^2)
@@ -366,4 +366,4 @@ def ppo_loss(
         approx_kl = torch.dot(ratio - 1.0 - log_ratio, weights)
         clip_fraction = torch.dot(((ratio - 1.0).abs() > clip_range).float(), weights)
     total = policy_loss + settings.value_coefficient * value_loss - entropy_coefficient * entropy
-    return PPOLoss(total, policy_loss, value_loss, entropy, approx_kl, clip_fraction)
+    return PPOLossTerms(total, policy_loss, value_loss, entropy, approx_kl, clip_fraction)

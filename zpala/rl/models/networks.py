@@ -25,7 +25,7 @@ from zpala.rl.models.distributions import Distribution, Gaussian, SquashedGaussi
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.lstm import LSTM
 from zpala.rl.models.normalizer import STATISTICS, BackgroundSubtraction, Normalizer
-from zpala.rl.models.residual_policy import ControllerInput
+from zpala.rl.models.residual_policy import ControllerActionReader
 from zpala.rl.models.sac_critics import TwinMLP, TwinQNetworks
 from zpala.rl.models.settings import NETWORK_NAMES, NetworkConfig
 from zpala.rl.models.trunks import (
@@ -75,7 +75,7 @@ class Preprocessor(nn.Module):
         super().__init__()
         self.masked = spec.masked
         self.bare_part = spec.bare_part
-        self.controller = None if spec.controller is None else ControllerInput(spec.controller, spec.actions)
+        self.controller = None if spec.controller is None else ControllerActionReader(spec.controller, spec.actions)
         parts = spec.parts
         if self.controller is not None and self.bare_part is not None:
             parts = parts or (self.bare_part,)

@@ -106,7 +106,7 @@ class ResidualGaussian(SquashedGaussian):
         return corrections.clamp(-1.0 - position, 1.0 - position)
 
 
-class ControllerInput(nn.Module):
+class ControllerActionReader(nn.Module):
     """Reads the action of the user's controller from stored observations, and centres the policy on that action."""
 
     def __init__(self, row: ControllerObservationLayout, space: ActionSpace) -> None:
