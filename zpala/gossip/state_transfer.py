@@ -6,10 +6,9 @@ for which both sides use the arrays ``TransferBuffers.state_parts`` (f32[numel])
 
 * The joiner writes the received parts to these arrays. From ``LoadPeerState`` until the learner has loaded the
   state, the learner owns the arrays.
-* On the donor's side, the learner owns the arrays from ``CaptureTrainingState`` to ``StateCaptured``; then transfers
-read
-  them. A new state is captured only when no transfer is active. A node that has joined can serve the state that it
-  has received to other joiners.
+* On the donor's side, the learner owns the arrays from ``CaptureTrainingState`` to ``StateCaptured``; then
+  transfers read them. A new state is captured only when no transfer is active. A node that has joined can serve the
+  state that it has received to other joiners.
 """
 
 from __future__ import annotations
