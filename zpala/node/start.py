@@ -62,7 +62,9 @@ def _run_with_rendezvous(config: Config, run: Path, resume: ResumeMode, environ:
     try:
         rendezvous_client = ThreadedRendezvousClient(run, config, environ)
     except RunIsFinished:
-        print_result(f"{run}: this run has finished. A larger --total-env-steps trains it further.")
+        print_result(
+            f"{run}: this run has finished. A larger --total-env-steps, or another stop condition, trains it further."
+        )
         return ExitCode.FINISHED
     exit_code: int = ExitCode.UNEXPECTED
     try:

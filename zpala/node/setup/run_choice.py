@@ -295,7 +295,7 @@ def _obstacle(command: Invocation, run: Path) -> str:
     if command.is_remote and (run / UNFETCHED).exists():
         return ""
     if has_finished(run):
-        advice = "has finished, and trains further only with a larger --total-env-steps"
+        advice = "has finished, and trains further only with a larger --total-env-steps, or another stop condition"
         return "" if command.is_seed else advice
     if command.is_remote:
         return ""

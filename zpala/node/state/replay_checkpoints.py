@@ -80,7 +80,8 @@ class ReplayCheckpointer:
             return _start_empty(f"no checkpoint contains one. With {_ALWAYS}, all checkpoints do")
         if self._setting == "auto" and task_of(source) != task:
             return _start_empty(
-                f"the environment has changed, so the saved rewards may be wrong. To use them, resume with {_ALWAYS}"
+                "the environment has changed, so the saved rewards may be wrong. The next checkpoint, even that of "
+                f"Ctrl-C, deletes the saved buffer. To use it, copy the run now, and resume the copy with {_ALWAYS}"
             )
         try:
             state = load_file(verified_replay(source))
