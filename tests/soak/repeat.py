@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from multiprocessing.process import BaseProcess
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 from xml.etree import ElementTree
 
@@ -91,17 +92,18 @@ def run_round(test_list: Path, name: str) -> list[str]:
     report = log.with_suffix(".xml")
     report.unlink(missing_ok=True)
     command = [sys.executable, "-m", "pytest", *OPTIONS, f"--junit-xml={report}", f"@{test_list}"]
-    with log.open("w") as output:
+    # Simultaneous sessions that share pytest's temporary folder race when they clean it up.
+    with log.open("w") as output, TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        command.append(f"--basetemp={folder}")
         session = subprocess.run(command, stdout=output, stderr=output, check=False, timeout=SESSION_LIMIT_S)
     last_line = log.read_text().strip().rpartition("\n")[2]
     print(f"{log}: {last_line}", flush=True)
     if session.returncode == pytest.ExitCode.OK:
         return []
-    if session.returncode != pytest.ExitCode.TESTS_FAILED:
-        return [f"pytest itself, with exit status {session.returncode}"]
-    cases = ElementTree.parse(report).iter("testcase")  # noqa: S314 (pytest has written the file)
+    cases = ElementTree.parse(report).iter("testcase") if report.exists() else ()  # noqa: S314 (pytest wrote it)
     failed = [case for case in cases if case.find("failure") is not None or case.find("error") is not None]
-    return [f"{case.get('classname')}::{case.get('name')}" for case in failed]
+    names = [f"{case.get('classname')}::{case.get('name')}" for case in failed]
+    return names or [f"pytest itself, with exit status {session.returncode}"]
 
 
 def main() -> int:
