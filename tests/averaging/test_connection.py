@@ -68,6 +68,7 @@ class Node:
             self.model,
             ProcessHooks(ThreadErrorCollector(), self.interrupt.is_set),
         )
+        assert made.protocol._node.incarnation == claim.incarnation
         try:
             with made as port:
                 port.join()

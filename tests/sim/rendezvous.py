@@ -7,9 +7,10 @@ Files become visible up to a minute late. Jobs start at any time, with the name 
 Their processes are killed or preempted, and their machines are lost, frozen, or behind a firewall. A requeued job gets
 another machine. The checks are:
 
-* Two processes have the same rank only until the older one can see the newer one, and only if they are of one job.
+* Two processes have the same rank only until the older one can see the newer one, and only if the older one's job was
+  requeued.
 * All processes that train are in one run: they exchange heartbeats after a limited time, or one of them gives up.
-* Only a firewall makes a process give up.
+* Only a firewall, or the requeueing of its job, makes a process give up.
 * The run ends, no earlier than at its budget, and with no more steps than its faults explain.
 
 A firewall isolates single processes here. The rendezvous doesn't detect two groups that can't reach each other.
@@ -121,7 +122,7 @@ class World:
         if not process.start():
             return
         for other in self._living():
-            is_replaced = other.job is job and other.entry.start < process.entry.start
+            is_replaced = other.is_replaced and other.entry.start < process.entry.start
             self._require(other.entry.rank != process.entry.rank or is_replaced, "a rank belongs to one job")
         self._processes.append(process)
 
@@ -141,20 +142,21 @@ class World:
         if process.proxy is not None:
             process.proxy.is_open = False
         self.counts[f"exit status {exit_code}"] += 1
-        if exit_code == ExitCode.STOPPED and process.entry.restarts == process.job.requeues:
+        if exit_code == ExitCode.STOPPED and not process.is_replaced:
             self._requeue(process.job)
         elif exit_code == ExitCode.NETWORK:
-            self._require(self._has_firewall(), "only a firewall makes a process give up")
+            # The peers of a replaced process may reject its key before it sees its successor's entry.
+            self._require(self._has_firewall() or process.is_replaced, "only a firewall makes a process give up")
             self._lost_steps_max += process.env_steps  # ``_check`` limits their number.
         elif exit_code == ExitCode.DUPLICATE:
-            self._require(process.entry.restarts < process.job.requeues, "only a replaced process is a duplicate")
+            self._require(process.is_replaced, "only a replaced process is a duplicate")
         else:
             self._require(exit_code in (ExitCode.FINISHED, ExitCode.STOPPED, KILLED), "no process fails")
 
     # ---- faults ------------------------------------------------------------------------------------------------------
 
     def _inject_fault(self) -> None:
-        victims = [one for one in self._living() if not one.paused and one.entry.restarts == one.job.requeues]
+        victims = [one for one in self._living() if not one.paused and not one.is_replaced]
         if not victims:
             return
         process = self.rng.choice(victims)

@@ -197,6 +197,7 @@ class Process:
         self.first_peer_at: float | None = None
         self.updates = 0
         self._clock = world.clock
+        self._incarnation = round(1e9 * world.clock.now)  # As in ``RankClaim``, it is the time of the registration.
         self._version = 0
         self._applied_through = 0
         self._lent: deque[int] = deque()
@@ -204,6 +205,11 @@ class Process:
         self._run_counts: events.RunStepCounts | None = None
         self._saved_at = world.clock.now
         self._exit_code: int | None = None  # the status with which it is ending
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether Slurm has requeued this process's job, for example while its machine was frozen."""
+        return self.entry.restarts < self.job.requeues
 
     def log(self, text: str) -> None:
         self.world.trace.append(f"{self._clock.now:.1f} {self.entry.file_name}: {text}")
@@ -266,7 +272,7 @@ class Process:
         buffers = [np.ones(NUMEL, np.float32) for _ in range(BUFFERS_MIN + 4)]
         schema = ParameterLayout((("weight", (NUMEL,), 0, NUMEL),), NUMEL)
         protocol = Protocol(
-            NodeIdentity(self.entry.rank, round(1e9 * self._clock.now), world.rng.randbytes(8)),
+            NodeIdentity(self.entry.rank, self._incarnation, world.rng.randbytes(8)),
             ClusterSpec(hosts, self.client.topology(hosts), world.config.gossip, {}),
             StopConditions(world.budget),
             history,

@@ -42,6 +42,13 @@ def test_the_guarantees_hold() -> None:
 
 
 @pytest.mark.slow
+def test_a_process_that_thaws_during_its_start_does_not_displace_its_successor() -> None:
+    world = World(1288)
+    world.run()
+    assert any("n0.3: thawed" in line for line in world.trace)
+
+
+@pytest.mark.slow
 def test_a_seed_gives_the_same_run_again() -> None:
     first, second = World(3), World(3)
     assert first.run() == second.run()

@@ -76,7 +76,7 @@ class GossipConnection:
         self._buffers = TransferBufferCopier(model)
         run_id = (time.time_ns() // 10**9).to_bytes(4) + secrets.token_bytes(4)
         self.protocol = Protocol(
-            NodeIdentity(claim.rank, incarnation=time.time_ns(), run_id=run_id),
+            NodeIdentity(claim.rank, incarnation=claim.incarnation, run_id=run_id),
             cluster,
             goal,
             history,

@@ -10,6 +10,7 @@ import errno
 import ipaddress
 import random
 import socket
+import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
@@ -39,6 +40,8 @@ class RankClaim:
     rank: int
     listener: socket.socket
     key: SecretKey | None = None  # None if hosts.txt has no keys
+    # Of two processes with one rank, the later claim wins, even if the other process is slower to start.
+    incarnation: int = field(default_factory=time.time_ns)
 
     def close(self) -> None:
         """Closes the listening socket. This frees the port, unless ZeroMQ has taken it over."""
