@@ -89,7 +89,13 @@ def test_the_table_has_the_return_of_the_curves(tmp_path: Path, monkeypatch: pyt
     (tmp_path / "hosts.txt").write_text("n0 127.0.0.1:5670", encoding="utf-8")
     (tmp_path / "config.toml").touch()
     (tmp_path / "nodes" / "n0").mkdir(parents=True)
-    row = {"time_s": 1.0, "env_steps": 100, "cluster_env_steps": 300, "charts/episodic_return": 20.0}
+    row = {
+        "time_s": 1.0,
+        "env_steps": 100,
+        "cluster_env_steps": 300,
+        "cluster_nodes": 2,
+        "charts/episodic_return": 20.0,
+    }
     (tmp_path / "nodes" / "n0" / "metrics.jsonl").write_text(json.dumps(row), encoding="utf-8")
     run = WatchedRun(tmp_path / "hosts.txt", None, tmp_path)
     run._read()
@@ -109,6 +115,7 @@ def test_the_table_has_the_return_of_the_curves(tmp_path: Path, monkeypatch: pyt
         returns += [node["return"] for node in cast(Any, run.state["nodes"])]
     assert returns == [20.0, 25.0]
     assert run.state["env_steps"] == 300, "with those of nodes that have left the run"
+    assert "only of n0" in str(run.state["facts"])
 
 
 def test_without_a_run_directory_the_curves_come_from_the_replies(tmp_path: Path) -> None:

@@ -278,12 +278,12 @@ def test_one_live_node_is_the_first_also_where_not_all_are_neighbours() -> None:
     cluster = VirtualCluster(6, 1, topology=ring(6), periods=0.05)
     assert cluster.run(20.0, cluster.all_started)
 
-    def first() -> list[int]:
-        return [node.rank for node in cluster.live() if node.learner.view is not None and node.learner.view.first]
+    def lowest_ranks() -> list[int]:
+        return [node.learner.view.lowest_rank for node in cluster.live() if node.learner.view is not None]
 
-    assert cluster.run(5.0, lambda: first() == [0])
+    assert cluster.run(5.0, lambda: lowest_ranks() == [0] * 6)
     cluster.kill(0)
-    assert cluster.run(30.0, lambda: first() == [1])
+    assert cluster.run(30.0, lambda: lowest_ranks() == [1] * 5)
 
 
 @pytest.mark.parametrize(
@@ -313,4 +313,4 @@ def test_a_neighbour_that_loads_a_state_stays_live_and_first() -> None:
     cluster.run(2 * cluster.settings.heartbeat_s)
     assert behind.protocol.phase is Phase.REJOINING
     assert ahead.learner.view is not None
-    assert (ahead.learner.view.live, ahead.learner.view.first) == (1, False)
+    assert (ahead.learner.view.live, ahead.learner.view.lowest_rank) == (1, 0)

@@ -22,6 +22,7 @@ from zpala.config.precedence import load_config
 from zpala.node.reporting import evaluation
 from zpala.node.reporting.evaluation import Evaluator
 from zpala.results.evaluate import Evaluation, EvaluationOptions, Score
+from zpala.runs.absent_nodes import Evaluators
 from zpala.runs.checkpoints import (
     CheckpointContent,
     CheckpointFolder,
@@ -127,7 +128,7 @@ def make(tmp_path: Path, model: Model, monkeypatch: pytest.MonkeyPatch) -> Itera
 
 def evaluate(evaluations: Evaluator, env_steps: int) -> object:
     """The mean return of the evaluation at ``env_steps``, None without one."""
-    evaluations.updated(env_steps, first=True)
+    evaluations.updated(env_steps, lowest_rank=0)
     evaluations.finish(env_steps, lambda: False)
     return evaluations.take_result().get("eval/return")
 
@@ -186,7 +187,7 @@ def test_patience_counts_across_processes_and_nodes(make: Make, model: Model) ->
 def test_a_resume_repeats_only_an_interrupted_evaluation(make: Make, model: Model) -> None:
     model.value = -2.0
     interrupted = make()
-    interrupted.updated(100, first=True)
+    interrupted.updated(100, lowest_rank=0)
     interrupted.stop()
     model.value = 1.0
     assert evaluate(make("n1"), 120) == 1.0
@@ -211,7 +212,7 @@ def test_the_controller_is_the_first_candidate_and_costs_no_evaluation(
     node = tmp_path / "nodes/n0"
     evaluations = make(controller=0, eval_patience=2)
     for env_steps, model.value in ((0, 0.0), (100, 3.0), (200, 5.0), (300, 4.0)):
-        evaluations.updated(env_steps, first=True)
+        evaluations.updated(env_steps, lowest_rank=0)
     (node / "go").touch()
     evaluations.finish(300, lambda: False)
     assert [evaluations.take_result().get("eval/return") for _ in range(4)] == [None, 3.0, 5.0, 4.0]
@@ -233,7 +234,7 @@ def test_a_metric_chooses_the_best_model_and_an_absent_one_is_reported(
     model.best_by = "min env/cost"  # as after resuming with another measure
     evaluations = make(best_by=model.best_by, eval_patience=1)
     model.value = 3.0
-    evaluations.updated(200, first=True)
+    evaluations.updated(200, lowest_rank=0)
     evaluations.finish(200, lambda: False)
     assert evaluations.take_result()["eval/env/cost"] == 6.0
     model.value = 4.0
@@ -285,16 +286,26 @@ def test_one_that_makes_progress_has_no_time_limit_and_the_wait_is_explained(
     assert "waiting for the last evaluation (1 of 10 episodes, 1,234 env_steps" in caplog.text
 
 
+def test_a_node_records_which_nodes_have_evaluated(make: Make, tmp_path: Path) -> None:
+    node = tmp_path / "nodes/n0"
+    evaluations = make()
+    for env_steps, lowest_rank in ((0, 4), (100, 1), (150, 5), (200, 2)):
+        evaluations.updated(env_steps, lowest_rank)
+    assert Evaluators.read(node) == Evaluators(ranks=frozenset({1, 2}))
+    make().updated(350, lowest_rank=3)
+    assert Evaluators.read(node) == Evaluators(ranks=frozenset({1, 2, 3}), has_missed=True)
+
+
 def test_only_the_first_node_evaluates_one_at_a_time_and_none_is_left(make: Make, model: Model, tmp_path: Path) -> None:
     node = tmp_path / "nodes/n0"
     model.value = -2.0
     evaluations = make()
-    evaluations.updated(100, first=False)
-    evaluations.updated(150, first=True)
+    evaluations.updated(100, lowest_rank=1)
+    evaluations.updated(150, lowest_rank=0)
     assert not (node / "checkpoints").exists(), "another node has made it"
-    evaluations.updated(200, first=True)
+    evaluations.updated(200, lowest_rank=0)
     running = evaluations._thread
-    evaluations.updated(300, first=True)
+    evaluations.updated(300, lowest_rank=0)
     assert evaluations._thread is running
     evaluations.stop()
     assert running is not None

@@ -163,6 +163,17 @@ def test_the_newest_episodes_are_this_nodes_share_of_the_clusters() -> None:
     assert report.episode_means(25) == EpisodeMeans(187.0, 25)
 
 
+def test_a_late_node_continues_the_training_time_of_the_run() -> None:
+    early, late = (MetricsAggregator(ProgressCounters(BUDGET), 1, 1.0, 0.0) for _ in range(2))
+    assert early.cluster_time_s(50.0) == 0.0, "the wait for other nodes doesn't count"
+    early.start(60.0)
+    late.load_cluster_time(early.cluster_time_s(160.0))
+    late.start(7.0)
+    late.load_cluster_time(1.0)  # A node that has fallen behind loads a peer's state again.
+    row = row_of(late, 12.0, env_steps=1, updates=1)
+    assert (row["time_s"], row["cluster_time_s"]) == (5.0, 105.0)
+
+
 def test_distance_duration_and_speed_are_missing_until_they_are_measured() -> None:
     measured = {"gossip/consensus_distance": 0.0, "gossip/exchange_ms_p50": 2.0, "charts/cluster_SPS": 50.0}
     connection = mock.Mock(

@@ -39,7 +39,7 @@ from zpala.transport.topology_files import load_topology
 
 TRAINED = 7  # Every entry of a trained node has this value.
 VECTORS = {"parameters", "optimizer"}
-OF_MODEL = {*VECTORS, "optimizer_steps", "kept attribute", "marks", "reward scale"}
+OF_MODEL = {*VECTORS, "optimizer_steps", "kept attribute", "marks", "reward scale", "cluster time"}
 OF_RUN = {*OF_MODEL, "observation scale", "version", "callbacks"}
 
 
@@ -74,6 +74,7 @@ class Node:
         self.statistics("return_rms")["count"] = self.statistics("obs_rms")["count"] = TRAINED
         state.callbacks.state = {"Mine": [TRAINED]}
         state.report.load_state({**state.report.state(0.0), "worst": {"return": TRAINED}})
+        state.report.load_cluster_time(TRAINED)
         return self
 
     def trained_entries(self) -> set[str]:
@@ -86,6 +87,7 @@ class Node:
             "marks": state.strategy.progress.learned,
             "reward scale": decoded(self.statistics("return_rms")["count"]),
             "observation scale": decoded(self.statistics("obs_rms")["count"]),
+            "cluster time": state.report.cluster_time_s(0.0),
             "version": state.run.history.version,
             "callbacks": state.callbacks.state.get("Mine", [0])[0],
             "target network": -self.target[0],
@@ -173,6 +175,8 @@ HOSTILE_EXTRA_STATES = {
     "null": extra_state_of(None),
     "negative optimizer_steps": extra_state_of({"optimizer_steps": -1}),
     "huge optimizer_steps": extra_state_of({"optimizer_steps": 10**400}),
+    "NaN as time": extra_state_of({"cluster_time_s": np.nan}),
+    "text as time": extra_state_of({"cluster_time_s": "late"}),
     "wrong marks": extra_state_of({"marks": {"learned": 1, "logs": [[[0], 5]]}}),
     "a short scale": extra_state_of({"reward_scale": [1.0]}),
     "a nested scale": extra_state_of({"reward_scale": [[1], {}, None]}),

@@ -34,11 +34,12 @@ from zpala.results import evaluate
 from zpala.results.evaluate import MEAN, EvaluatedAgent, Evaluation, EvaluationOptions, evaluate_runs
 from zpala.rl.models.networks import build_network
 from zpala.rl.spec import EnvironmentSpec
+from zpala.runs.absent_nodes import Evaluators
 from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder, load_checkpoint
 from zpala.runs.code_trust import note_as_trusted
-from zpala.runs.directory import create_node_directory, node_directories
+from zpala.runs.directory import NodeDirectory, create_node_directory, node_directories
 from zpala.runs.manifest import add_revision, make_manifest
-from zpala.runs.trained_models import load_agents, load_trained, manifest_of
+from zpala.runs.trained_models import are_separate_runs, load_agents, load_trained, manifest_of
 
 LENGTHS = "tests.results.test_evaluate:Lengths"
 
@@ -259,6 +260,74 @@ def test_nodes_whose_files_are_elsewhere_are_named(run: Path, caplog: pytest.Log
     assert not load_agents([run / "nodes/n0"])[1]
     save(run.parent / "copied", "far", configure(), parameters_of(configure(), 2))
     assert not load_agents([run, run.parent / "copied"])[1]
+
+
+HOSTS = "".join(f"n{rank} gpu{rank}:5670\n" for rank in range(4))
+
+
+def one_machine(run: Path, node: str, evaluators: Evaluators, finish_reason: str = "budget") -> Path:
+    """Writes the directory of one node of a run in which n0, n1 and n2 have trained, and n3 has not."""
+    counts = {"counts": [[rank, 1, 500] for rank in range(3)]}
+    config = configure()
+    save(run, node, config, parameters_of(config, 0), finish_reason=finish_reason, cluster_env_steps=1500, run=counts)
+    (run / "hosts.txt").write_text(HOSTS)
+    evaluators.write(run / "nodes" / node)
+    return run
+
+
+def test_one_directory_says_whose_model_it_has_and_whether_the_run_went_on(tmp_path: Path) -> None:
+    _, (finished,) = load_agents([one_machine(tmp_path / "finished", "n1", Evaluators())])
+    assert "no files of n0, n2. zpala uses the model of n1. That is enough" in finished
+    assert "best" not in finished
+    _, (killed,) = load_agents([one_machine(tmp_path / "killed", "n1", Evaluators(), "running")])
+    assert "n1 at 1,500 env_steps" in killed
+    assert "enough" not in killed
+    _, (two,) = load_agents([tmp_path / "finished", one_machine(tmp_path / "other", "n2", Evaluators())])
+    assert "no files of n0. zpala uses the average of n1, n2" in two
+
+
+@pytest.mark.parametrize(
+    ("ranks", "has_missed", "place"),
+    [
+        ({0}, False, "on n0 (gpu0:5670), in nodes/n0/checkpoints/best"),
+        ({1}, False, "on n1 (gpu1:5670), in nodes/n1/checkpoints/best"),
+        ({0, 1}, False, "on n0 (gpu0:5670) or n1 (gpu1:5670), in"),
+        ({1}, True, "on n0 (gpu0:5670) or n1 (gpu1:5670), in"),
+    ],
+)
+def test_one_directory_says_where_the_best_model_is(
+    tmp_path: Path, ranks: set[int], has_missed: bool, place: str
+) -> None:
+    trained = one_machine(tmp_path / "trained", "n2", Evaluators(ranks=frozenset(ranks), has_missed=has_missed))
+    copy = trained.rename(tmp_path / "copy")
+    with pytest.raises(ConfigError) as raised:
+        load_trained(copy / "best")
+    for text in (str(raised.value), *load_agents([copy])[1]):
+        assert place in text
+        assert str(trained) in text
+        assert "model of n2" in text
+
+
+@pytest.mark.parametrize(
+    ("has_missed", "finish_reason", "warns"), [(False, "budget", False), (True, "budget", True), (False, "", True)]
+)
+def test_a_node_that_was_down_says_who_may_have_a_better_best_model(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, has_missed: bool, finish_reason: str, warns: bool
+) -> None:
+    run = one_machine(tmp_path, "n0", Evaluators(ranks=frozenset({0}), has_missed=has_missed), finish_reason)
+    folder = CheckpointFolder(run / "nodes/n0/checkpoints", "n0")
+    model = folder.write_model(load_checkpoint(run / "nodes/n0"))
+    (model / "evaluation.json").write_text(evaluation_json(3.0))
+    folder.keep_as_best(model)
+    load_trained(run / "best")
+    assert ("may be on n1 (gpu1:5670)" in caplog.text) is warns
+
+
+def test_different_nodes_of_different_runs_are_not_averaged(tmp_path: Path) -> None:
+    runs = [one_machine(tmp_path / node, node, Evaluators()) for node in ("n0", "n1", "n2")]
+    for run, digit in zip(runs, "001", strict=True):
+        NodeDirectory(run / "nodes" / run.name).record(run=16 * digit)
+    assert (are_separate_runs(runs[:2]), are_separate_runs(runs[1:])) == (False, True)
 
 
 def test_the_old_hosts_file_of_a_removed_machine_does_not_keep_it_in_the_average(tmp_path: Path) -> None:
@@ -505,7 +574,7 @@ def test_no_other_checkpoint_stands_in_for_the_best_model(run: Path) -> None:
     with pytest.raises(ConfigError, match="--eval-every"):
         load_trained(run, checkpoint="best")
     (run / "hosts.txt").write_text("chief gpu0:5670\nn0 gpu1:5670\nn1 gpu2:5670\n")
-    with pytest.raises(ConfigError, match="chief"):
+    with pytest.raises(ConfigError, match="Train with --eval-every"):
         load_trained(run / "best")
     folder = CheckpointFolder(run / "nodes/n0/checkpoints", "n0")
     folder.keep_as_best(folder.write_model(CheckpointContent({}, {}, {"evaluation_task": "an earlier one"})))
@@ -537,9 +606,6 @@ def test_the_best_model_is_found_on_any_node_and_plays_elsewhere(
     with pytest.raises(ConfigError, match="--checkpoint final"):
         load_trained(run / "best", checkpoint="final")
     assert not caplog.messages
-    (run / "hosts.txt").write_text("".join(f"n{rank} gpu{rank}:5670\n" for rank in range(4)))
-    load_trained(run / "best")
-    assert "n3" in caplog.text, "its files are on another machine"
     assert len(evaluated([run], episodes=1, checkpoint="final").scores) == 4
     with pytest.raises(ConfigError, match=r"no checkpoint 'worst'\. It has best, final"):
         evaluated([run], episodes=1, checkpoint="worst")

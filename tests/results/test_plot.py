@@ -20,7 +20,8 @@ from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.curves import POINTS_MAX, SPS, csv_text, curve, iqm_curve, mean_curve, read_runs, title
 from zpala.results.plot import plot_runs
-from zpala.runs.directory import create_node_directory
+from zpala.runs.absent_nodes import Evaluators
+from zpala.runs.directory import NodeDirectory, create_node_directory
 from zpala.runs.manifest import add_revision, make_manifest
 
 SPEC = environment_spec("CartPole-v1")
@@ -66,10 +67,59 @@ def run(tmp_path: Path) -> Path:
     )
 
 
-def test_nodes_whose_metrics_are_elsewhere_are_named(run: Path, caplog: pytest.LogCaptureFixture) -> None:
-    (run / "hosts.txt").write_text("n0 10.0.0.1:5670\nn1 10.0.0.2:5670\nfar 10.0.0.3:5670\n")
-    read_runs([run])
-    assert "of far." in caplog.text
+def in_cluster(rows: Sequence[Mapping[str, Any]], joined_s: float, nodes: int = 3) -> list[dict[str, Any]]:
+    """The ``rows`` of a process that began at ``joined_s``, in a run that makes 1,000 env_steps per second."""
+    start_s = joined_s - rows[0]["time_s"] + 10
+    times_s = [start_s + row["time_s"] for row in rows]
+    return [
+        {**row, "cluster_time_s": time_s, "cluster_env_steps": 1000 * time_s, "cluster_nodes": nodes}
+        for row, time_s in zip(rows, times_s, strict=True)
+    ]
+
+
+@pytest.mark.parametrize("lines", [1, 3, 8])
+def test_one_directory_has_the_number_of_nodes_that_trained(tmp_path: Path, lines: int) -> None:
+    run = make_run(tmp_path, {"n0": in_cluster(rows_of([100] * 3), 0)})
+    (run / "hosts.txt").write_text("".join(f"n{rank} gpu{rank}:5670\n" for rank in range(lines)))
+    (curves,) = read_runs([run])
+    assert curves.label == "3 nodes"
+    assert "only of n0" in curves.coverage()[0]
+    assert "no data" not in " ".join(curves.coverage())
+
+
+def test_the_files_of_all_nodes_need_no_note(tmp_path: Path) -> None:
+    nodes = {"n0": in_cluster(rows_of([100] * 9), 0, nodes=2), "n1": in_cluster(rows_of([100] * 3), 60, nodes=2)}
+    assert not read_runs([make_run(tmp_path, nodes)])[0].coverage()
+
+
+@pytest.mark.slow
+def test_a_late_node_is_drawn_at_the_time_of_the_run_and_says_where_it_begins(tmp_path: Path) -> None:
+    run = make_run(tmp_path / "run", {"n2": in_cluster(rows_of([100] * 3), 110)})
+    text = plot_runs([run], out=tmp_path / "late.svg", over="minutes")
+    assert "n2 has no data before 120,000 env_steps (minute 2.0)" in text
+    assert "120,000" in (tmp_path / "late.svg").read_text()
+    for source in (run, tmp_path / "late.csv"):
+        (node,) = read_runs([source])[0].curves
+        assert (60 * node.positions("minutes")).tolist() == pytest.approx([120, 130, 140])
+
+
+def test_a_restart_keeps_the_points_of_a_run_that_other_nodes_continued(tmp_path: Path) -> None:
+    rows = rows_of([100] * 4)
+    killed_without_a_checkpoint = [*in_cluster(rows, 0), *in_cluster(rows[:2], 110)]
+    (run,) = read_runs([make_run(tmp_path / "continued", {"n1": killed_without_a_checkpoint})])
+    assert run.curves[0].positions("env_steps").tolist() == [10_000, 20_000, 30_000, 40_000, 120_000, 130_000]
+    assert run.curves[0].positions("env_steps_per_node").tolist() == [1000, 2000, 3000, 4000, 4000, 5000]
+    assert "n1 has no data from 40,000 to 120,000 env_steps (minute 2.0)." in run.coverage()
+    all_killed = [*in_cluster(rows, 0), *in_cluster(rows[2:], 20)]
+    (run,) = read_runs([make_run(tmp_path / "repeated", {"n1": all_killed})])
+    assert run.curves[0].positions("env_steps").tolist() == [10_000, 20_000, 30_000, 40_000]
+
+
+def test_evaluations_on_another_machine_are_named(run: Path) -> None:
+    (run / "hosts.txt").write_text("far 10.0.0.3:5670\nn0 10.0.0.1:5670\nn1 10.0.0.2:5670\n")
+    Evaluators(ranks=frozenset({0})).write(run / "nodes/n0")
+    with pytest.raises(ConfigError, match=r"--metric eval/return: .* far \(10.0.0.3:5670\)"):
+        plot_runs([run], out=None, metric="eval/return")
 
 
 def test_points_are_thinned_and_keep_both_ends() -> None:
@@ -146,6 +196,9 @@ def test_directories_of_several_machines_are_one_run(tmp_path: Path) -> None:
     (found,) = read_runs(runs)
     assert (found.label, [curve.node for curve in found.curves]) == ("2 nodes", ["a", "b"])
     assert title([found]).startswith("mine.py:make, A2C")
+    for run, digit in zip(runs, "01", strict=True):
+        NodeDirectory(run / "nodes" / run.name).record(run=16 * digit)
+    assert len(read_runs(runs)) == 2, "their ids show that they are different runs"
 
 
 def test_the_plot_and_its_points(run: Path, tmp_path: Path) -> None:

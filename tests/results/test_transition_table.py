@@ -202,6 +202,13 @@ def test_each_agent_has_its_own_rows(tmp_path: Path) -> None:
     assert rows == 2 * [(number, *row) for number in range(4) for row in episode]
 
 
+def test_steps_on_other_machines_are_named(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    simulate(tmp_path, args={"observations": "floats"})
+    (tmp_path / "hosts.txt").write_text("n0 gpu0:5670\nfar gpu1:5670\n")
+    assert len(zpala.Run(tmp_path).steps()["step"]) == 16
+    assert "no files of far" in caplog.text
+
+
 def test_steps_of_earlier_spaces_are_left_out(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for observations in ("discrete", "floats", "discrete"):
         simulate(tmp_path, args={"observations": observations})

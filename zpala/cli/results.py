@@ -45,7 +45,7 @@ Axis = StrEnum("Axis", ["env_steps", "env_steps_per_node", "minutes"])
 def evaluate(
     runs: Annotated[
         list[Path],
-        path_argument(metavar="RUN", help=f"{AGENT_HELP} One per game and seed, or per machine of a run."),
+        path_argument(metavar="RUN", help=f"{AGENT_HELP} One per game and seed. Any one machine's is enough."),
     ],
     episodes: Annotated[int, typer.Option(metavar="N", min=1, help="Episodes per agent.")] = 30,
     node: Annotated[str | None, typer.Option(metavar="NAME", help="Evaluate only this node.")] = None,

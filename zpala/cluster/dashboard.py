@@ -194,7 +194,7 @@ class WatchedRun:
         env_steps = sum(node["env_steps"] for node in nodes)
         self.state = {
             "name": self.curves.label,
-            "facts": ", ".join(self.curves.facts),
+            "facts": ". ".join(filter(None, [", ".join(self.curves.facts), " ".join(self.curves.coverage())])),
             "problem": self._problems.get(self._read, ""),
             "budget": config.get("run", {}).get("total_env_steps"),
             "env_steps": max(env_steps, furthest.get("cluster_env_steps", 0)),

@@ -358,7 +358,7 @@ class Heartbeats:
             unmet=known.unmet(),
             lost=self._detector.lost(self._trained_until),
             refused=known.refused(),
-            first=all(rank > node.rank for rank in live),
+            lowest_rank=min([node.rank, *live]),
             averaged=len(averaged),
             other_env_steps=known.total - node.progress.env_steps,
             cluster_rate=known.rate(now),

@@ -61,6 +61,7 @@ from zpala.results.transition_table import units_of
 from zpala.rl.learning.algorithm import reseed
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.rl.seeding import environment_seeds, seed_process
+from zpala.runs.absent_nodes import best_elsewhere
 from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder
 from zpala.runs.code_trust import note_as_trusted
 from zpala.runs.directory import STOP_REQUEST, ResumeMode, create_node_directory
@@ -403,7 +404,7 @@ class Node:
                     stack.callback(rendezvous_client.connect, None)
                 self._join()
                 # A finished run makes no update when it resumes, but its comparison with the controller may be due.
-                self._evaluations.updated(self._progress.cluster_env_steps, connection.view.first)
+                self._evaluations.updated(self._progress.cluster_env_steps, connection.view.lowest_rank)
                 reason = self._learner.train(self._after_update)
                 if rendezvous_client is not None:
                     rendezvous_client.ignore_finish()
@@ -473,7 +474,7 @@ class Node:
         if self._saver.last != self._announced:
             self._announced = self._saver.last
             self._callbacks.call("on_checkpoint", self._announced)
-        self._evaluations.updated(self._progress.cluster_env_steps, self._connection.view.first)
+        self._evaluations.updated(self._progress.cluster_env_steps, self._connection.view.lowest_rank)
         # A row of metrics has room for one evaluation, so results would queue up if rows were less frequent.
         if self._evaluations.has_result:
             self.report.request_row()
@@ -542,6 +543,7 @@ class Node:
             shutdown.exit_code = int(ExitCode.UNEXPECTED)
         self._directory.record(reason=reason, checkpoint=saver.last)
         self._console.result(self._name, self._evaluations.describe_result(), self._rows.newest)
+        self._console.best_elsewhere(self._name, best_elsewhere(list(self._directory.path.parent.glob("*/"))))
         self._console.summary(self._name, reason, saver.last, shutdown.exit_code, meets=self._hosts.is_rendezvous)
         if self._callbacks.started:
             self._console.absent_peers(self._name, self._connection.protocol.hosts, self._connection.view)

@@ -13,11 +13,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from zpala.errors import ConfigError, RunDirectoryError
-from zpala.gossip.hosts import parse_hosts
+from zpala.errors import ConfigError, RunDirectoryError, list_names
 from zpala.gossip.phases import LEARNING, Phase
 from zpala.results.atari_scores import experiment_of, game_name, protocol_of, recorded_environment
-from zpala.runs.directory import directory_name, node_directories, read_facts
+from zpala.runs.absent_nodes import has_seen_end, run_ids
+from zpala.runs.directory import node_directories, read_facts
 from zpala.runs.manifest import Manifest, read_revisions
 from zpala.runs.metrics_log import CONTROLLER_METRICS, EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, read_rows
 from zpala.runs.rendezvous import started_runs
@@ -29,6 +29,8 @@ RESAMPLES = 2_000  # number of resamples for a bootstrap interval
 NODE_RETURN = "charts/episodic_return"
 CLUSTER_RETURN = "charts/cluster_return"
 CRASHED = "charts/crashed_share"
+CLUSTER_TIME = "cluster_time_s"
+GAP_S = 1.0  # A node that has missed less of the run's training time has no gap in its curve.
 SPS = "sps"  # env_steps per second since the curve's previous point
 # A CSV file begins with the name columns, followed by the numeric columns. Each numeric column maps to a metric.
 NAME_COLUMNS = ("label", "run", "node")
@@ -73,15 +75,28 @@ class Curve:
     def positions(self, over: str, metric: str = NODE_RETURN) -> Vector:
         """Returns the x values of ``metric``, in the unit ``over``: "env_steps", "env_steps_per_node" or "minutes"."""
         if over == "minutes":
-            return self.metric("time_s") / 60
+            cluster_time_s = self.metric(CLUSTER_TIME)
+            return np.where(np.isnan(cluster_time_s), self.metric("time_s"), cluster_time_s) / 60
         if over == "env_steps_per_node":
-            return self.metric("env_steps")
+            # After a restart, the node's counter lacks the env_steps since its last checkpoint.
+            return np.cumsum(np.fmax(np.diff(self.metric("env_steps"), prepend=0.0), 0.0))
         logged_at = self.metric("cluster_env_steps")
         if not metric.startswith(EVAL):
             return logged_at
         # An evaluation is logged some time after its model snapshot was taken, so use the snapshot's env_steps.
         evaluated_at = self.metric(EVAL_ENV_STEPS)
         return np.where(np.isnan(evaluated_at), logged_at, evaluated_at)
+
+    def gaps(self) -> list[str]:
+        """Returns a phrase for each part of the run before this node joined, or during which it was down."""
+        missed_s = np.diff(self.metric(CLUSTER_TIME) - self.metric("time_s"), prepend=0.0)
+        env_steps = self.positions("env_steps")
+        minutes = self.positions("minutes")
+        phrases = []
+        for index in np.flatnonzero(missed_s > GAP_S):
+            start = f"from {env_steps[index - 1]:,.0f} to" if index else "before"
+            phrases.append(f"{start} {env_steps[index]:,.0f} env_steps (minute {minutes[index]:.1f})")
+        return phrases
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +115,21 @@ class RunCurves:
     seed: int | None = None
     game: str = ""  # the result of ``game_name``, which non-Atari environments have, too
     protocol: str = ""  # the Atari protocol; empty for other environments
+    directories: tuple[Path, ...] = ()  # the directories of the nodes whose files are at hand
+    node_count: int = 0  # It includes the nodes whose files are on other machines.
+
+    def coverage(self) -> list[str]:
+        """Returns sentences that say what the curves cover, unless they are those of all nodes."""
+        if len(self.curves) >= _trained_nodes(self.curves):
+            return []
+        names = list_names([node_curve.node for node_curve in self.curves])
+        sentences = [f"The training return is that of all nodes; other metrics are only of {names}."]
+        for node_curve in self.curves:
+            if gaps := node_curve.gaps():
+                sentences.append(f"{node_curve.node} has no data {list_names(gaps, 3)}.")
+        if not has_seen_end(self.directories):
+            sentences.append("The run may have continued after the last point.")
+        return sentences
 
 
 def curve(node: str, rows: Sequence[Row]) -> Curve:
@@ -136,9 +166,7 @@ def read_runs(paths: Sequence[Path], labels: Sequence[str] = ()) -> list[RunCurv
         else:
             parts.append(read_run(path, whole_path=names_collide))
     runs = _merge_machines(parts)
-    for run in runs:
-        _warn_of_absent_nodes(run)
-    default_labels = iter(_labels([run.settings for run in runs if run.settings]))
+    default_labels = iter(_labels([{**run.settings, "nodes": run.node_count} for run in runs if run.settings]))
     runs = [replace(run, label=next(default_labels)) if run.settings else run for run in runs]
     runs = _set_repeated_seeds_apart(runs)
     if not labels:
@@ -163,11 +191,9 @@ def read_run(run: Path, whole_path: bool = False) -> RunCurves:
     name = str(run) if whole_path else run.resolve().name
     manifests = [manifest for node in nodes for manifest in read_revisions(node)]
     if not manifests:  # only the metrics were copied
-        return RunCurves(name, name, curves)
+        return RunCurves(name, name, curves, directories=tuple(nodes))
     hosts = (run / "hosts.txt").read_text(encoding="utf-8") if (run / "hosts.txt").exists() else ""
     host_lines = [line for line in hosts.splitlines() if line.partition("#")[0].strip()]
-    settings = _learning_settings(manifests)
-    settings["nodes"] = len(host_lines) or read_facts(run).nodes or len(curves)
     newest = manifests[-1].settings
     hosts_text = hosts if host_lines else ""
     environments = [recorded_environment(manifest) for manifest in manifests]
@@ -176,20 +202,30 @@ def read_run(run: Path, whole_path: bool = False) -> RunCurves:
         name=name,
         curves=curves,
         facts=_title_parts(newest),
-        settings=settings,
+        settings=_learning_settings(manifests),
         hosts_text=hosts_text,
         seed=newest.get("run.seed"),
         game=game_name(environments[-1]),
         protocol=" and ".join(dict.fromkeys(map(protocol_of, environments))),
+        directories=tuple(nodes),
+        node_count=max(_trained_nodes(curves), read_facts(run).nodes) or len(host_lines) or len(curves),
     )
+
+
+def _trained_nodes(curves: Sequence[Curve]) -> int:
+    """Returns the logged number of nodes that have trained, or 0.
+
+    hosts.txt can't tell it: the file may have spare lines, and a node's copy lacks the lines that were appended later.
+    """
+    return int(max((node_curve.newest("cluster_nodes") or 0 for node_curve in curves), default=0))
 
 
 def _training_rows(node: Path) -> list[Row]:
     """Returns the rows of a node's metrics.jsonl that have a time and env_steps above 0.
 
     A node that was killed and resumed logs the steps after its last checkpoint a second time. The
-    later rows then replace the earlier ones. The last evaluations of a run have equal env_steps and
-    time, and all of their rows are kept.
+    later rows then replace the earlier ones, unless other nodes have continued the run meanwhile. The
+    last evaluations of a run have equal env_steps and time, and all of their rows are kept.
     """
     path = node / "metrics.jsonl"
     if not path.exists():
@@ -201,6 +237,9 @@ def _training_rows(node: Path) -> list[Row]:
             continue
         while kept and (kept[-1]["env_steps"], kept[-1]["time_s"]) >= position:
             if EVAL_RETURN in row and kept[-1]["env_steps"] == row["env_steps"]:
+                break
+            cluster_times_s = Curve(node.name, [kept[-1], row]).metric(CLUSTER_TIME)
+            if cluster_times_s[0] < cluster_times_s[1]:
                 break
             kept.pop()
         kept.append(row)
@@ -233,7 +272,13 @@ def _merge_machines(parts: Sequence[RunCurves]) -> list[RunCurves]:
         for index, run in enumerate(runs):
             if _are_one_run(run, part):
                 newest = max(run, part, key=lambda candidate: len(candidate.hosts_text))
-                runs[index] = replace(newest, name=run.name, curves=(*run.curves, *part.curves))
+                runs[index] = replace(
+                    newest,
+                    name=run.name,
+                    curves=(*run.curves, *part.curves),
+                    directories=(*run.directories, *part.directories),
+                    node_count=max(run.node_count, part.node_count),
+                )
                 break
         else:
             runs.append(part)
@@ -241,25 +286,14 @@ def _merge_machines(parts: Sequence[RunCurves]) -> list[RunCurves]:
 
 
 def _are_one_run(one: RunCurves, other: RunCurves) -> bool:
+    ids, other_ids = run_ids(one.directories), run_ids(other.directories)
+    if ids and other_ids and ids.isdisjoint(other_ids):
+        return False
     # One hosts.txt may continue the other, because a node that joins late adds a line.
     shorter, longer = sorted([one.hosts_text, other.hosts_text], key=len)
     has_same_hosts = bool(shorter) and longer.startswith(shorter)
     nodes = [node_curve.node for node_curve in (*one.curves, *other.curves)]
     return has_same_hosts and one.facts == other.facts and len(set(nodes)) == len(nodes)
-
-
-def _warn_of_absent_nodes(run: RunCurves) -> None:
-    if not run.hosts_text:
-        return
-    drawn = {node_curve.node for node_curve in run.curves}
-    hosts = parse_hosts(run.hosts_text, f"{run.name}/hosts.txt")
-    listed = [directory_name(host.name) for host in hosts]
-    if absent := ", ".join(name for name in listed if name not in drawn):
-        _log.warning(
-            "%s has no metrics of %s. Also name the run directories of other machines, if they have trained",
-            run.name,
-            absent,
-        )
 
 
 def _labels(runs: Sequence[Mapping[str, Any]]) -> list[str]:
@@ -421,6 +455,8 @@ def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
     """Returns the learning curves as CSV, with a line for each point of each node. A missing value is left empty."""
     further = [*metric_names(runs, "env/"), *metric_names(runs, EVAL), *crash_metrics(runs)]
     further += metric_names(runs, CONTROLLER_METRICS)
+    if any(CLUSTER_TIME in node_curve.rows[-1] for run in runs for node_curve in run.curves):
+        further.append(CLUSTER_TIME)
     if metric is not None:
         further.append(metric)
     columns = NUMBER_COLUMNS | {name: name for name in further}

@@ -15,6 +15,7 @@ from __future__ import annotations
 import importlib.util
 import logging
 import math
+import textwrap
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -50,6 +51,7 @@ from zpala.results.curves import (
     title,
 )
 from zpala.results.output_files import points_file, writing
+from zpala.runs.absent_nodes import best_elsewhere
 from zpala.runs.metrics_log import EVAL, EVAL_RETURN, format_training_return
 from zpala.system.tables_and_progress import METRICS_SHOWN, render_table
 
@@ -64,6 +66,8 @@ GREY = "#777777"  # The legend explains the thin lines and the bands in this col
 LABEL_PREFIX = " "
 DOTS_PER_INCH = 110
 INCHES = (6.2, 4.4)  # width and height of one panel
+NOTE_CHARACTERS = 110  # characters in a line of a note below one panel
+NOTES_MAX = 3  # More notes would leave no room for the panels. The printed text has all of them.
 COLUMNS_MAX = 3  # panels in one row
 # The suffixes of image files, each with the metadata to leave out because it would vary.
 FORMATS: Mapping[str, Mapping[str, None]] = {".png": {"Software": None}, ".svg": {"Date": None}}
@@ -135,8 +139,16 @@ def plot_runs(
     if over not in AXES:
         raise ConfigError(f"over = {over!r}: the horizontal axis is one of {', '.join(AXES)}.")
     run_curves = read_runs(runs, labels)
+    notes = [f"{run.name}: {' '.join(sentences)}" for run in run_curves if (sentences := run.coverage())]
+    evaluators = [
+        f"{run.name}: evaluations are logged beside the best model, and {elsewhere}."
+        for run in run_curves
+        if metric and metric.startswith(EVAL) and (elsewhere := best_elsewhere(run.directories))
+    ]
     if metric is not None and metric not in (names := metric_names(run_curves)):
-        if similar := [name for name in names if metric in name]:
+        if evaluators:
+            hint = " ".join(evaluators)
+        elif similar := [name for name in names if metric in name]:
             hint = f"Did you mean {' or '.join(similar)}?"
         else:
             hint = f"They have {', '.join(names) or 'no metrics'}."
@@ -153,14 +165,14 @@ def plot_runs(
         reached = f"{benchmark.x[-1]:{_x_format(over)}} {AXES[over]}"
         caption = f"{benchmark.name}: training return after {reached}, interquartile mean of the runs"
         lines += describe_summary(caption, benchmark.returns_at(-1), benchmark.runs)
-    text = "\n".join(lines)
+    text = "\n".join([*lines, *notes, *evaluators])
     if out is None:
         return text
     points = points_file(out, NAME_COLUMNS)
     if sps:
         panels = [shown for panel in panels for shown in (panel, replace(panel, metric=SPS))]
     colours = dict(zip(_by_label(run_curves), cycle(COLOURS), strict=False))
-    _draw(out, title(run_curves), panels, benchmarks, colours, baseline)
+    _draw(out, title(run_curves), notes, panels, benchmarks, colours, baseline)
     with writing(points) as path:
         path.write_text(csv_text(run_curves, metric), encoding="utf-8")
     return f"{text}\npicture: {out}\npoints:  {points}"
@@ -214,7 +226,7 @@ def _table(runs: Sequence[RunCurves], panel: _Panel) -> str:
                 run.label if len(panel.experiments[run.label]) == 1 else run.name,
                 curve.node,
                 _cell(curve.newest("env_steps"), ",.0f"),
-                _cell(curve.positions("minutes")[-1], ".1f"),
+                _cell(curve.metric("time_s")[-1] / 60, ".1f"),
                 format_training_return(curve.rows[-1]),
                 _cell(
                     curve.newest("charts/cluster_return_count") or curve.newest("charts/episodic_return_count"), ".0f"
@@ -301,6 +313,7 @@ def _style() -> Iterator[None]:
 def _draw(
     out: Path,
     heading: str,
+    notes: Sequence[str],
     panels: Sequence[_Panel],
     benchmarks: Sequence[_Benchmark],
     colours: Mapping[str, str],
@@ -308,7 +321,8 @@ def _draw(
 ) -> None:
     """Draws the subplots ``panels``, and one more for the human-normalised Atari scores in ``benchmarks``.
 
-    ``baseline`` is drawn as a horizontal line. A subplot of steps per second has no legend and no such line.
+    ``notes`` go below them. ``baseline`` is drawn as a horizontal line. A subplot of steps per second has no legend
+    and no such line.
     """
     count = len(panels) + 1 if benchmarks else len(panels)
     has_speeds = panels[-1].metric == SPS
@@ -316,6 +330,9 @@ def _draw(
     rows = math.ceil(count / columns)
     with drawing(out, INCHES[0] * columns, INCHES[1] * rows) as figure:
         figure.suptitle(heading)
+        if notes:
+            lines = [textwrap.fill(note, NOTE_CHARACTERS * columns) for note in notes[:NOTES_MAX]]
+            figure.supxlabel("\n".join(lines), fontsize="x-small", color=GREY)
         grid = figure.add_gridspec(rows, columns)
         for index, panel in enumerate(panels):
             axes = figure.add_subplot(grid[index], title=panel.game)

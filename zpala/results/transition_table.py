@@ -21,7 +21,9 @@ from zpala.environments.spaces.storage_format import StorageFormat
 from zpala.errors import RunDirectoryError
 from zpala.experience.files import ArrayLayout, LogFileChunk, SpaceLayout, read_files
 from zpala.experience.transition_records import EPISODE, NEXT, RESTART, SLOT, STEP, Steps
+from zpala.gossip.hosts import labels_of
 from zpala.gossip.messages import ExperienceLogId
+from zpala.runs.absent_nodes import absent_hosts
 from zpala.runs.directory import check_run_format, node_directories
 from zpala.runs.process_status import ProcessStatus, read_process_facts
 from zpala.system.stdio import printable
@@ -83,6 +85,8 @@ def read_steps(run: Path) -> Columns:
         facts = read_process_facts(nodes[0]) or ProcessStatus()
         reason = printable(facts.why_no_log) or "no node has written an intact step yet"
         raise RunDirectoryError(f"{run} has no log of experience: {reason}.")
+    if absent := absent_hosts(nodes):
+        _log.warning("%s has no files of %s, so their steps are left out", run, labels_of(absent))
     names = list(tables[-1])
     if left_out := sum(len(table["step"]) for table in tables if list(table) != names):
         _log.warning("%s: %s earlier steps have other spaces than the newest, and are left out", run, f"{left_out:,}")

@@ -105,6 +105,7 @@ class CheckpointSummary(BaseModel, strict=True, frozen=True):
 
     class Run(BaseModel, strict=True, frozen=True):
         nonce: str = ""  # the run's random id
+        counts: tuple[tuple[int, int, int], ...] = ()  # the rank, incarnation and env_steps of the run's processes
 
     node: str = ""
     env_steps: _Count = 0

@@ -13,8 +13,9 @@ from numpy.typing import NDArray
 
 from zpala.config.sections import Config, RunConfig
 from zpala.environments.wrapping.wrapper_state import WrapperState
-from zpala.errors import ConfigError, RunDirectoryError
+from zpala.errors import ConfigError, RunDirectoryError, list_names
 from zpala.gossip.messages import FINISH_REASONS
+from zpala.runs.absent_nodes import absent_hosts, best_elsewhere, has_seen_end, listed_hosts, run_ids
 from zpala.runs.checkpoints import (
     BEST,
     Checkpoint,
@@ -30,7 +31,6 @@ from zpala.runs.code_trust import settings_of_agent
 from zpala.runs.directory import directory_name, node_directories
 from zpala.runs.manifest import Manifest, describe_differences, parse_manifest
 from zpala.runs.rendezvous import facts_of, started_runs
-from zpala.transport.peers_option import read_hosts
 
 LATE_S = 600.0  # tolerated delay of a checkpoint, in addition to the wait for an update
 Parameters = Mapping[str, NDArray[np.float32]]
@@ -65,7 +65,7 @@ def load_trained(
 def load_with_warnings(run: Path, node: str | None = None, checkpoint: str | None = None) -> list[Checkpoint]:
     checkpoints, missing = load_agents([run], node, checkpoint)
     for reason in missing:
-        _log.warning("the model lacks a part of the run: %s", reason)
+        _log.warning("missing: %s", reason)
     return checkpoints
 
 
@@ -75,7 +75,7 @@ def load_agents(
     """Returns a checkpoint of each node of a run, and messages about the nodes that are left out.
 
     Args:
-        runs: The directories of one run, one per machine if it had several. An entry may also be
+        runs: The directories of one run, from one or more of its machines. An entry may also be
             the folder of a node or checkpoint, or RUN/best.
         node: The only node to load, named as in hosts.txt or as its directory.
         checkpoint: The name of a folder in each node's checkpoints, or "best" for the one
@@ -93,15 +93,27 @@ def load_agents(
         return checkpoints, []
     if node is not None or checkpoint == BEST:
         return checkpoints, missing
-    listed = dict.fromkeys(name for run in whole_runs for name in _node_names(run))
-    if absent := ", ".join(name for name in listed if name not in folders):
-        files = "no files" if checkpoint is None else f"no checkpoint {checkpoint!r}"
-        run = whole_runs[0]
-        missing.append(
-            f"{run} has {files} of {absent}. "
-            f"Copy the nodes of other machines into {run / 'nodes'}, if they have trained."
-        )
+    nodes = [directory for run in whole_runs for directory in node_directories(run)]
+    if lacking := list_names(sorted({directory.name for directory in nodes} - folders.keys())):
+        missing.append(f"{whole_runs[0]} has no checkpoint {checkpoint!r} of {lacking}.")
+    if absent := list_names([host.name for host in absent_hosts(nodes) if directory_name(host.name) not in folders]):
+        missing.append(f"{whole_runs[0]} has no files of {absent}. {_describe_choice(checkpoints, nodes)}")
     return checkpoints, missing
+
+
+def _describe_choice(checkpoints: Sequence[Checkpoint], nodes: Sequence[Path]) -> str:
+    """Returns sentences that say which models are used when only ``nodes`` are at hand, and where better ones are."""
+    names = list_names([saved.node for saved in checkpoints])
+    model = "the model" if len(checkpoints) == 1 else "the average"
+    text = f"zpala uses {model} of {names}"
+    if not has_seen_end(nodes):
+        env_steps = max(map(_cluster_env_steps, checkpoints))
+        text += f" at {env_steps:,} env_steps. The run had not finished then, so other nodes may have a newer one"
+    elif manifest_of(*checkpoints).settings.get("gossip.enabled"):
+        text += ". That is enough, because nodes average their models"
+    if elsewhere := best_elsewhere(nodes):
+        text += f". Note that {elsewhere}"
+    return f"{text}."
 
 
 def are_separate_runs(runs: Sequence[Path]) -> bool:
@@ -111,8 +123,10 @@ def are_separate_runs(runs: Sequence[Path]) -> bool:
         return False
     if any(map(facts_of, folders)):  # All nodes of such a run share one directory.
         return True
-    names = [name for folder in folders for name in _model_folders(folder)]
-    return len(set(names)) < len(names)
+    models = [_model_folders(folder) for folder in folders]
+    ids = list(filter(None, (run_ids(nodes.values()) for nodes in models)))
+    names = [name for nodes in models for name in nodes]
+    return len(set(names)) < len(names) or any(ids[0].isdisjoint(other) for other in ids)
 
 
 def load_seeds(
@@ -222,9 +236,8 @@ def _model_folders(folder: Path) -> dict[str, Path]:
 
 
 def _best_model(run: Path, nodes: Mapping[str, Path]) -> Path:
-    """Returns the checkpoint of ``nodes`` with the best evaluation, and warns if hosts.txt lists further nodes."""
-    listed = _node_names(next(iter(nodes.values())).resolve().parent.parent)
-    absent = ", ".join(name for name in listed if name not in nodes)
+    """Returns the checkpoint of ``nodes`` with the best evaluation, and warns if other nodes have evaluated, too."""
+    elsewhere = best_elsewhere(nodes.values())
     best = best_checkpoint(nodes.values())
     kept = [path for node in nodes.values() if is_checkpoint(path := node / "checkpoints" / BEST)]
     if best is None and kept:
@@ -232,11 +245,10 @@ def _best_model(run: Path, nodes: Mapping[str, Path]) -> Path:
             f"{run}: no model has an evaluation with the run's current environment, controller, --eval-arg and "
             f"--best-by. For the best model of earlier evaluations, name its folder: {kept[0]}"
         )
-    if best is None and absent:
+    if best is None and elsewhere:
         raise ConfigError(
-            f"{run}: there is no checkpoint {BEST!r}, because no evaluation took place on "
-            f"{', '.join(sorted(nodes))}. With --eval-every, the first node of hosts.txt keeps "
-            f"it. Use the run directory of another node: {absent}."
+            f"{run}: {elsewhere}. Use that directory, or leave out {BEST!r} to use the newest model of "
+            f"{list_names(sorted(nodes))} instead."
         )
     if best is None:
         raise ConfigError(
@@ -244,12 +256,8 @@ def _best_model(run: Path, nodes: Mapping[str, Path]) -> Path:
             "training, or none had the metric of --best-by. "
             "Train with --eval-every, or use the newest checkpoint, which is the default."
         )
-    if absent:
-        _log.warning(
-            "%s lacks the files of %s. If the first node was down for a time, another one may have a better model",
-            run,
-            absent,
-        )
+    if elsewhere:
+        _log.warning("%s: zpala uses the best model of %s, but %s", run, best.parts[-3], elsewhere)
     return best
 
 
@@ -308,14 +316,5 @@ def _cluster_env_steps(checkpoint: Checkpoint) -> int:
 def _is_listed(checkpoint: Checkpoint, other: Checkpoint) -> bool:
     """Returns whether the hosts.txt of ``other``'s run lists the node of ``checkpoint``, or lists no node at all."""
     other_node = other.path.resolve().parent.parent
-    names = _node_names(other_node.parent.parent)
+    names = [directory_name(host.name) for host in listed_hosts(other_node.parent.parent)]
     return not names or checkpoint.path.resolve().parent.parent.name in names
-
-
-def _node_names(run: Path) -> list[str]:
-    """Returns the directory names of the nodes in the hosts.txt of ``run``, if it can be read."""
-    try:
-        _, hosts = read_hosts(run / "hosts.txt")
-    except ConfigError:
-        return []
-    return [directory_name(host.name) for host in hosts]

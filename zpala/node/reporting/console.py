@@ -68,6 +68,11 @@ class Console:
         if text := evaluation or describe_training_return(last_row):
             self._print(f"[{node}] {text}")
 
+    def best_elsewhere(self, node: str, text: str) -> None:
+        """Prints the ``text`` about a best model on another machine, if any, unless a launcher fetches that model."""
+        if text and not self._followed:
+            self._print(f"[{node}] {text}")
+
     def summary(
         self, node: str, reason: EndReason, checkpoint: Path | None, exit_code: int = 0, *, meets: bool = False
     ) -> None:

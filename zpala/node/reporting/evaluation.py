@@ -37,6 +37,7 @@ from zpala.node.reporting.evaluation_history import EvaluationHistory
 from zpala.node.reporting.metrics import Row
 from zpala.results.controller_comparison import Comparison
 from zpala.results.evaluate import CONTROLLER, Evaluation, EvaluationOptions, PlayedEpisodes, Players, evaluate_runs
+from zpala.runs.absent_nodes import Evaluators
 from zpala.runs.checkpoints import (
     EVALUATION,
     CheckpointContent,
@@ -137,7 +138,9 @@ class Evaluator:
         self._waiting: deque[tuple[int, CheckpointContent]] = deque()  # copies of the model, with their env_steps
         self._waiting_max = 1
         self._plays_baseline = False
-        self._is_lowest_rank = False
+        self._rank = rank
+        self._lowest_rank = -1  # No node has this rank.
+        self._evaluators = Evaluators.read(directory.path)
         self._warned_of_skipping = False
         self._thread: threading.Thread | None = None
         self._process: ChildProcess | None = None
@@ -153,14 +156,19 @@ class Evaluator:
         self.baseline: Row = {}  # the controller's metrics, when they are known
         self._lacks_baseline = settings.controller is not None
 
-    def updated(self, env_steps: int, first: bool) -> None:
+    @property
+    def _is_lowest_rank(self) -> bool:
+        return self._lowest_rank == self._rank
+
+    def updated(self, env_steps: int, lowest_rank: int) -> None:
         """Starts an evaluation if one is due at ``env_steps`` and none is running.
 
-        ``first`` says whether this node has the lowest rank of the live nodes. Only that node evaluates.
+        ``lowest_rank`` is the lowest rank of the live nodes. Only that node evaluates.
         """
+        first = lowest_rank == self._rank
         if self._run.eval_every and first and not self._is_lowest_rank and not self._running():
             self._continue_history(env_steps)
-        self._is_lowest_rank = first
+        self._lowest_rank = lowest_rank
         if self._lacks_baseline and first:
             self._lacks_baseline = False
             self.baseline = self._stored_baseline()
@@ -170,16 +178,27 @@ class Evaluator:
         self._plays_baseline &= self._running()
         if self.out_of_patience:
             return
+        has_just_started = self._due_at is None
         if self._due_at is None:  # This repeats an evaluation that the end of the last process has interrupted.
             self._due_at = self._interval(min(env_steps, self._history.env_steps)).stop
         if self._run.eval_every and env_steps >= self._due_at:
             self._due_at = self._interval(env_steps).stop
+            self._record_evaluator(has_missed=has_just_started)
             if first and (content := self._copy_model()):
                 self._enqueue(env_steps, content)
         if self._waiting and not self._running():
             env_steps, content = self._waiting.popleft()
             name = f"the evaluation at {env_steps:,} env_steps"
             self._start_with(content, partial(self._evaluate, env_steps=env_steps), name)
+
+    def _record_evaluator(self, *, has_missed: bool) -> None:
+        """Stores which node makes the evaluation that is due, so that this node's directory can name it."""
+        known = self._evaluators
+        self._evaluators = Evaluators(
+            ranks=known.ranks | {self._lowest_rank}, has_missed=known.has_missed or has_missed
+        )
+        if self._evaluators != known:
+            self._evaluators.write(self._path)
 
     def _interval(self, env_steps: int) -> range:
         """Returns the range between two consecutive multiples of ``run.eval_every`` that contains ``env_steps``."""
@@ -237,7 +256,7 @@ class Evaluator:
                 if self._run.eval_every and self._is_lowest_rank:
                     _log.warning("the last evaluation was interrupted, so the result may leave out the final model")
                 return
-            self.updated(env_steps, self._is_lowest_rank)
+            self.updated(env_steps, self._lowest_rank)
             if not self._running():
                 break
         if self._environment.controller is None or not (self._run.eval_every and self._is_lowest_rank):

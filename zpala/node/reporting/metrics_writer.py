@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from zpala.averaging.connection import GossipConnection
 from zpala.environments.stepping.pool import EnvironmentPool
 from zpala.experience.log import ExperienceLog
+from zpala.gossip.events import INHERITED
 from zpala.node.callbacks import CallbackRunner
 from zpala.node.reporting.console import Console
 from zpala.node.reporting.episode_length_check import EpisodeLengthCheck
@@ -62,6 +63,8 @@ class MetricsWriter:
         own = self.report.row(now, open_env_steps)
         cluster_env_steps = progress.cluster_env_steps + int(own["env_steps"]) - progress.node_env_steps
         gossip = gossip_row(self.connection, self.report.elapsed_s(time.monotonic()), cluster_env_steps)
+        if (run := self.connection.run_counts) is not None:
+            gossip["cluster_nodes"] = len({run.rank, *(rank for rank, _, _ in run.counts)} - {INHERITED})
         if self.log.is_kept:
             own["experience/env_steps"] = self.log.strategy.steps.lengths.total() + self.log.backlog.total()
         if "charts/episodic_length" in own:

@@ -28,7 +28,7 @@ from zpala.config.sections import Config
 from zpala.config.toml_files import file_source
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import HostList, parse_hosts
-from zpala.gossip.messages import FINISH_REASONS
+from zpala.runs.absent_nodes import has_seen_end
 from zpala.runs.checkpoints import is_checkpoint, newest_state
 from zpala.runs.code_trust import settings_for_resuming
 from zpala.runs.directory import (
@@ -314,9 +314,7 @@ def has_finished(run: Path) -> bool:
     if facts_of(run) is not None:
         with suppress(OSError):
             return Rendezvous(run).listing().is_finished()
-    states = [state for state in map(newest_state, _node_directories(run)) if state is not None]
-    furthest = max((state.cluster_env_steps for state in states), default=0)
-    return any(state.finish_reason in FINISH_REASONS for state in states if state.cluster_env_steps == furthest)
+    return has_seen_end(_node_directories(run))
 
 
 def _may_be_running(node: Path) -> bool:

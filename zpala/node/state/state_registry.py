@@ -43,6 +43,9 @@ def training_state(
         "marks", LoadScope.RUN if strategy.SHARES_STEPS else LoadScope.NODE, strategy.offsets, strategy.load_offsets
     )
     state.add("reward_scale", LoadScope.RUN, simulators.reward_scale, simulators.load_reward_scale)
+    state.add(
+        "cluster_time_s", LoadScope.RUN, lambda: report.cluster_time_s(time.monotonic()), report.load_cluster_time
+    )
     state.add(WRAPPERS, LoadScope.RUN_FILES, simulators.state, simulators.load_state)
     state.add("run", LoadScope.RUN_FILES, run.state, run.load_state)
     state.add("callbacks", LoadScope.RUN_FILES, lambda: callbacks.state, callbacks.load_state)
