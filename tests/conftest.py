@@ -73,6 +73,13 @@ def _own_state_folder(tmp_path_factory: pytest.TempPathFactory) -> None:
 
 
 @pytest.fixture(autouse=True, scope="session")
+def _no_token(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """The developer's own token would encrypt the connections of tests that speak to nodes without one."""
+    os.environ.pop("ZPALA_TOKEN", None)
+    os.environ["XDG_CONFIG_HOME"] = str(tmp_path_factory.mktemp("config"))
+
+
+@pytest.fixture(autouse=True, scope="session")
 def _no_compiler() -> None:
     """Nodes neither compile their steps nor use those that earlier runs on this machine have compiled."""
     os.environ["CXX"] = "no-compiler"

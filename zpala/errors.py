@@ -41,7 +41,7 @@ _MEANINGS = {
     ),
     ExitCode.NETWORK: (
         "network: port in use, no line for this machine in hosts.txt, another run on these "
-        "addresses, start timeout, or keys that are missing, unsafe or refused"
+        "addresses, start timeout, or a token or key that is missing, unsafe or refused"
     ),
     ExitCode.NUMERICAL: "numerical: loss or gradient is not finite",
     ExitCode.ENVIRONMENT: "environment: an environment failed or timed out",
@@ -145,8 +145,7 @@ class SlurmUnanswered(SlurmStateUnknown):
 class SecurityError(Error):
     """The connections between nodes can't be secured.
 
-    A key is missing, is stored unsafely or doesn't match its line in hosts.txt. Or other machines
-    could connect without keys, and ``--insecure`` was not given.
+    The token or key is missing, invalid or stored unsafely, or the peers refuse it.
     """
 
     exit_code = ExitCode.NETWORK

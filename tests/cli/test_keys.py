@@ -1,4 +1,4 @@
-"""``zpala keys`` creates and shows keys."""
+"""``zpala keys`` creates and shows keys, and ``zpala token`` creates a token."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import pytest
 from tests.cli.helpers import Run
 from zpala.errors import ExitCode
 from zpala.gossip.hosts import parse_hosts
+from zpala.transport.token import find_token, parse_token
 
 
 def test_keys_are_made_and_shown(run: Run, tmp_path: Path) -> None:
@@ -51,3 +52,17 @@ def test_a_key_file_that_others_may_read_is_a_security_error(run: Run, tmp_path:
     assert (status, out, err.count("\n")) == (ExitCode.NETWORK, "", 1)
     assert f"zpala: {tmp_path / 'n0.key'}: " in err
     assert "chmod 600" in err
+
+
+def test_a_token_is_printed_or_saved_once(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    status, out, err = run("token")
+    assert (status, err, find_token(None)) == (0, "", None)
+    parse_token(out, "stdout")
+    status, out, err = run("token", "--save")
+    saved = find_token(None)
+    assert (status, out) == (0, "")
+    assert saved is not None
+    assert saved.source in err
+    assert run("token", "--save")[0] == ExitCode.USAGE
+    assert find_token(None) == saved

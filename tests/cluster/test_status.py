@@ -263,7 +263,7 @@ def test_an_open_port_is_not_taken_for_a_node(tmp_path: Path, first_bytes: bytes
     public = new_key(tmp_path / "key").public if has_key else ""
     with other_program(first_bytes) as port:
         (tmp_path / "hosts.txt").write_text(f"n0 127.0.0.1:{port} {public}")
-        wait_for_problems(tmp_path / "hosts.txt", tmp_path / "key", n0=problem)
+        wait_for_problems(tmp_path / "hosts.txt", tmp_path / "key" if has_key else None, n0=problem)
 
 
 def test_another_node_on_the_port_is_not_taken_for_the_node(tmp_path: Path) -> None:

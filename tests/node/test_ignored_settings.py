@@ -81,10 +81,6 @@ def test_presets_and_defaults_cause_no_warning(images: bool, tmp_path: Path, cap
         )
 
 
-def test_a_key_has_no_effect_without_keys_in_the_hosts_file(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    assert warned_of({"node.key": "my.key", "node.insecure": True}, tmp_path, caplog, images=False) == ["node.key"]
-
-
 def test_with_images_the_critics_of_sac_use_the_hidden_sizes(caplog: pytest.LogCaptureFixture) -> None:
     config = load_config(None, {"algorithm.name": "sac", "network.hidden_sizes": [8]})
     environment = replace(IMAGES, actions=Box((-1.0,), (1.0,)))

@@ -106,9 +106,14 @@ def test_several_machines_and_the_scripts(processes: Processes, tmp_path: Path) 
 
     The script of the page on ONNX reads the policy that is exported here.
     """
-    node, launch, *others = block_commands(MANUAL["start/several-machines.md"])
+    token, node, plot, launch, *others = block_commands(MANUAL["start/several-machines.md"])
     processes.hosts(1)
-    run(processes, f"{node} --num-envs 2")
+    configuration = {"XDG_CONFIG_HOME": str(tmp_path / ".config")}
+    assert processes(*shlex.split(token)[1:], **configuration).end() == 0
+    first = processes(*shlex.split(node)[1:], "--num-envs", 2, "--total-env-steps", 1000, **configuration)
+    assert first.end() == 0, first.text
+    assert "with the token in" in first.text
+    assert plot.startswith("zpala plot runs/latest")  # No game of Pong ends within this budget.
     processes.hosts(2)
     options = ["--total-env-steps", "2000", "--eval-every", "1200"]
     launcher = processes(*shlex.split(launch)[1:], *options, HOME=str(tmp_path))

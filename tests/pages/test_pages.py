@@ -60,7 +60,7 @@ def test_commands_exist(name: str) -> None:
     """Options and arguments are parsed as by the command line; nothing runs. N stands for a number."""
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
     for line in commands(PAGES[name]):
-        program, *words = shlex.split(re.sub(r"\bN\b", "1", line))
+        program, *words = shlex.split(re.sub(r"\bN\b", "1", line.partition(" > ")[0]))
         if program == "make":
             assert re.search(rf"^{words[0]}:", makefile, re.MULTILINE), line
         elif program == "python":
@@ -145,7 +145,7 @@ def test_the_hosts_files_parse() -> None:
     hosts = parse_hosts(blocks(MANUAL["reference/hosts-file.md"])[0], "hosts-file.md")
     assert [(host.name, host.port) for host in hosts] == [("10.0.0.11:5670", 5670), ("gpu1", 5670), ("v6", 5670)]
     assert len(parse_hosts(blocks(MANUAL["start/several-machines.md"], "text")[0], "several-machines.md")) == 3
-    keyed = parse_hosts(blocks(MANUAL["guides/start-nodes.md"])[2], "start-nodes.md")
+    keyed = parse_hosts(blocks(MANUAL["reference/hosts-file.md"])[1], "hosts-file.md")
     assert len(keyed) == 2
     assert keyed.keyed
 

@@ -222,8 +222,8 @@ def test_a_node_without_keys_logs_once_that_others_have_some(
     own, other = make_key(), make_key()
     address = sockets.endpoint("127.0.0.1", pair.ports[0])
     text = (
-        "a connection to this node was rejected: the peer uses keys, but this node's hosts.txt has none. "
-        "Give every node the same hosts.txt"
+        "a connection to this node was rejected: the peer uses a token or keys, but there are none here. "
+        "Give every machine the same token and hosts.txt"
     )
     number = 0
     # The connecting side breaks some handshakes off before the node learns the reason.

@@ -155,7 +155,7 @@ def test_a_port_open_to_other_machines_needs_keys_or_insecure(claim: Claimer, po
         claim(hosts, machine=machine(own=("10.9.8.6",)))
     assert caught.value.exit_code == 3
     assert f"10.9.8.6:{ports[0]}" in str(caught.value)
-    assert "'zpala keys new'" in str(caught.value)
+    assert "zpala token" in str(caught.value)
     for listen in ("*", "0.0.0.0", "[::]", "10.9.8.6", f"*:{ports[1]}"):
         with pytest.raises(SecurityError):
             claim(hosts_of(f"127.0.0.1:{ports[0]}"), listen=listen)

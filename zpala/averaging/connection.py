@@ -116,7 +116,8 @@ class GossipConnection:
     def join(self) -> None:
         """Blocks until training may start with the parameters that all nodes share; raises NetworkError on a timeout.
 
-        The timeout restarts while a peer's hosts.txt doesn't list this node.
+        The timeout restarts while a peer's hosts.txt doesn't list this node. Raises SecurityError if the node
+        would start alone because its peers have another token.
         """
         limit_s = self.protocol.start_delay_max_s + JOIN_MARGIN_S
         deadline = time.monotonic() + limit_s
@@ -129,6 +130,8 @@ class GossipConnection:
             self._apply()
             if self.view.unknown:
                 deadline = time.monotonic() + limit_s
+            self._threads.find_refusals()  # The peer may have given up by the end of the wait.
+        self._threads.raise_if_refused()
 
     def catch_up(self) -> None:
         """Waits until the node has replicated its neighbours' transitions, or until the replication stalls."""

@@ -34,6 +34,7 @@ from zpala.system.threads import ThreadErrorCollector
 from zpala.transport.keys import secret_keys
 from zpala.transport.peers_option import SLURM, read_hosts
 from zpala.transport.rank_claim import RankClaim, claim_rank
+from zpala.transport.token import find_token
 from zpala.transport.topology_files import load_topology
 
 NO_END = 2**62  # a number of steps that is never reached: the training loop decides when it ends
@@ -97,8 +98,9 @@ class Gossip:
         peers: A file with a line ``host:port`` for every process, or ``slurm:``.
         name: The name of this process in ``peers``. Use it to choose between several entries that
             have this machine's address.
-        key: The file or folder with the secret key, if ``peers`` lists public keys.
-        insecure: Whether to connect to other machines without keys.
+        key: The file with the token, or with the secret key if ``peers`` lists public keys. By default,
+            the token is in the variable ``ZPALA_TOKEN``, or else in ``~/.config/zpala/token``.
+        insecure: Whether to connect to other machines without a token.
         **settings: Any settings of the section ``[gossip]``, such as ``topology="ring"`` or
             ``wait_for=2``. By default, ``max_staleness`` is off.
 
@@ -118,8 +120,7 @@ class Gossip:
             parameters are on several devices.
         ConfigError: A setting, the file ``peers`` or the topology is invalid.
         NetworkError: The port is in use, or no peer was found.
-        SecurityError: A key is missing or unsafe, or other machines could connect without keys
-            although ``insecure`` is false.
+        SecurityError: The token or key is missing, invalid, unsafe or refused.
         Error: The peers have rejected this process, for example because they train another model.
     """
 
@@ -260,8 +261,9 @@ def rank(peers: str | Path, *, name: str | None = None, key: str | Path | None =
         peers: A file with a line ``host:port`` for every process, or ``slurm:``.
         name: The name of this process in ``peers``. Use it to choose between several entries that
             have this machine's address.
-        key: The file or folder with the secret key, if ``peers`` lists public keys.
-        insecure: Whether to connect to other machines without keys.
+        key: The file with the token, or with the secret key if ``peers`` lists public keys. By default,
+            the token is in the variable ``ZPALA_TOKEN``, or else in ``~/.config/zpala/token``.
+        insecure: Whether to connect to other machines without a token.
 
     Returns:
         The rank. Further calls with the same ``peers`` return the same number.
@@ -269,8 +271,7 @@ def rank(peers: str | Path, *, name: str | None = None, key: str | Path | None =
     Raises:
         ConfigError: ``peers`` is invalid.
         NetworkError: The port is in use.
-        SecurityError: A key is missing or unsafe, or other machines could connect without keys
-            although ``insecure`` is false.
+        SecurityError: The token or key is missing, invalid, unsafe or refused.
     """
     peers_key = _peers_key(peers)
     if peers_key not in _claimed_hosts:
@@ -295,10 +296,13 @@ def _claim(peers: str | Path, name: str | None, key: str | Path | None, insecure
             _, hosts = read_hosts(path)
         claim = _pending_claims.pop(peers_key, None)
         if claim is None:
-            key_path = user_path(key) if hosts.keyed and key is not None else None
+            key_path = None if key is None else user_path(key)
+            token = None if hosts.keyed else find_token(key_path)
             keys = secret_keys(key_path) if hosts.keyed else ()
             claimed_before = [_claimed_hosts[peers_key].name] if peers_key in _claimed_hosts else []
-            claim = claim_rank(hosts, name=name or task, insecure=insecure, keys=keys, resumed=claimed_before)
+            claim = claim_rank(
+                hosts, name=name or task, insecure=insecure, keys=keys, token=token, resumed=claimed_before
+            )
         elif name not in (None, hosts[claim.rank].name, hosts[claim.rank].host_port):
             claim.close()
             raise ConfigError(

@@ -25,7 +25,7 @@ environments and learns, on a GPU if it has one. Random pairs of nodes average t
 \b
 Write one host:port line per node into hosts.txt, and start on each machine:
   zpala node --peers hosts.txt --preset cartpole
-Other machines need keys (zpala keys new). With a topology, and on Atari:
+Several machines share a token (zpala token). With a topology, and on Atari:
   zpala node --peers hosts.txt --topology ring --preset pala
 Or start all nodes with one command, here, over ssh or on Slurm:
   zpala launch --peers hosts.txt --env my_env.py:make
@@ -70,6 +70,7 @@ app = _group(
         "node": training.node,
         "status": status_and_stop.status,
         "stop": status_and_stop.stop,
+        "token": keys.token,
         "launch": training.launch,
         "eval": results.evaluate,
         "plot": results.plot,
@@ -84,7 +85,8 @@ app.add_typer(
     _group("Show settings and presets.", {"show": checks.config_show, "presets": checks.presets}), name="config"
 )
 app.add_typer(
-    _group("Create and show the keys that secure connections.", {"new": keys.new, "show": keys.show}), name="keys"
+    _group("Create and show a key for each machine, instead of a token.", {"new": keys.new, "show": keys.show}),
+    name="keys",
 )
 
 

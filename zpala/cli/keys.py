@@ -1,9 +1,12 @@
-"""``zpala keys``: creates key pairs and prints public keys, but never secret keys."""
+"""``zpala token`` creates a token. ``zpala keys`` creates key pairs and prints public keys, but never secret keys."""
 
 from __future__ import annotations
 
 import json
+import os
 import shlex
+import stat
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -11,7 +14,28 @@ import typer
 
 from zpala.cli.parameters import Json, path_argument, path_option
 from zpala.errors import ConfigError
-from zpala.system.stdio import print_error, print_result
+from zpala.system.stdio import own_stdout, print_error, print_result
+
+
+def token(
+    save: Annotated[
+        bool, typer.Option("--save", help="Write it to ~/.config/zpala/token instead of printing it.")
+    ] = False,
+) -> None:
+    """Print a new token, the secret that all machines share.
+
+    Commands read it from the file of --key, or else from the variable ZPALA_TOKEN, or else from ~/.config/zpala/token.
+    """
+    from zpala.transport.token import new_token, save_new_token
+
+    if save:
+        print_error(f"The token is in {save_new_token()}. Copy this file to the same place on every machine.")
+        return
+    with suppress(OSError, ValueError):  # After "zpala token > FILE", only the owner may read the file.
+        descriptor = own_stdout().fileno()
+        if stat.S_ISREG(os.fstat(descriptor).st_mode):
+            os.fchmod(descriptor, 0o600)
+    print_result(new_token())
 
 
 def new(

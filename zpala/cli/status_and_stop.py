@@ -14,7 +14,12 @@ from zpala.errors import Error, ExitCode
 from zpala.system.stdio import print_error, print_result
 from zpala.system.tables_and_progress import progress
 
-KeyFile = Annotated[Path | None, path_option("--key", metavar="FILE", help="Secret key file or folder.")]
+KeyFile = Annotated[
+    Path | None,
+    path_option(
+        "--key", metavar="FILE", help="File with the token or a secret key (default: ZPALA_TOKEN, or ~/.config/zpala)."
+    ),
+]
 MoreRuns = Annotated[list[Path] | None, path_argument(metavar="RUN", help="Further runs, such as other seeds.")]
 
 

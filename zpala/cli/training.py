@@ -26,7 +26,7 @@ def node(
         path_option(
             metavar="HOSTS.txt",
             envvar="ZPALA_PEERS",
-            help="File with one line for each node: '[name] host:port [key]'. "
+            help="File with one line for each node: '[name] host:port'. "
             "Instead of a file, write dir:PATH to rendezvous in a shared run directory, or slurm: to do "
             "so in a Slurm job.",
         ),

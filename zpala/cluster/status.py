@@ -41,6 +41,7 @@ from zpala.system.tables_and_progress import render_table
 from zpala.transport.keys import SecretKey, read_key, secret_keys
 from zpala.transport.peers_option import read_hosts
 from zpala.transport.status_client import ANSWER_S, key_among
+from zpala.transport.token import find_token
 
 WATCH_S = 2.0
 _TEXT_COLUMNS = ("node", "state", "job", "machine", "not heard")  # All others are aligned right.
@@ -118,11 +119,9 @@ class StatusPoller:
         if launcher is not LaunchMethod.SSH:  # The node directories of an ssh launch are always copies.
             for directory in filter(None, directories):
                 _refuse_copy(directory)
-        keys = self._keys(hosts, run or peers.parent) if hosts.keyed else ()
+        key = key_among(hosts, self._keys(hosts, run or peers.parent)) if hosts.keyed else find_token(self._key)
         self.backends = [
-            StatusQueryBackend(
-                host, directory, key_among(hosts, keys), self._answer_s, launched=launcher is not LaunchMethod.MANUAL
-            )
+            StatusQueryBackend(host, directory, key, self._answer_s, launched=launcher is not LaunchMethod.MANUAL)
             for host, directory in zip(hosts, directories, strict=True)
         ]
 

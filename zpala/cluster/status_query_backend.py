@@ -16,8 +16,8 @@ from zpala.gossip.messages import Status
 from zpala.gossip.phases import Phase
 from zpala.runs.directory import STOP_REQUEST, write_atomically
 from zpala.runs.process_status import ProcessStatus, read_process_facts
-from zpala.transport.keys import SecretKey
 from zpala.transport.status_client import NoReplyReason, StatusReply, ask_node, probe
+from zpala.transport.token import Credential
 
 POLL_S = 0.2
 
@@ -35,7 +35,7 @@ class StatusQueryBackend:
     poll_s = POLL_S
 
     def __init__(
-        self, host: Host, directory: Path | None, key: SecretKey | None, answer_s: float, *, launched: bool = False
+        self, host: Host, directory: Path | None, key: Credential | None, answer_s: float, *, launched: bool = False
     ) -> None:
         self.host = host
         self._directory = directory

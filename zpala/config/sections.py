@@ -257,10 +257,12 @@ class NodeConfig(Section):
         "or all but 2 GB.",
     )
     key: UserPath = Field(
-        None, description="Secret key file or folder, if hosts.txt has keys; by default ~/.config/zpala."
+        None,
+        description="File with the token; by default the variable ZPALA_TOKEN has it, or else ~/.config/zpala/token. "
+        "If hosts.txt has keys: the file or folder with the secret key.",
     )
     insecure: bool = Field(
-        False, description="Allow connections from other machines without keys: unencrypted and unauthenticated."
+        False, description="Allow connections from other machines without a token: unencrypted and unauthenticated."
     )
     probe_port: int | None = Field(
         None,

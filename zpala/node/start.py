@@ -18,6 +18,7 @@ from zpala.system.child_process import start_fork_server
 from zpala.system.signals import end_on_signals
 from zpala.system.stdio import print_result
 from zpala.system.user_code.file_importer import SNAPSHOT_VARIABLE
+from zpala.transport import token as tokens
 from zpala.transport.peers_option import read_hosts, rendezvous_folder
 from zpala.transport.topology_files import load_topology
 
@@ -31,6 +32,8 @@ def start_node(
     run directory.
     """
     end_on_signals()
+    environ = dict(environ)
+    os.environ.pop(tokens.VARIABLE, None)  # Simulators and wandb would inherit it.
     check_wandb(config)
     learning = {name: value for name, value in config.values().items() if name[:5] != "node."}
     run = rendezvous_folder(peers, config.run.directory, digest(learning)[:6], environ)
@@ -43,12 +46,13 @@ def start_node(
         )
     _preload_workers(config)
     text, hosts = read_hosts(peers)
+    token = None if hosts.keyed else tokens.find_token(config.node.key, environ)
     load_topology(config.gossip.topology, len(hosts))
     from zpala.node.node import run_node  # These imports are slow, so they follow the checks.
     from zpala.node.setup.node_setup import InitialPeers
 
     # The path is absolute, because an environment may change the working directory.
-    return run_node(config, InitialPeers(hosts, text, peers, peers.absolute()), resume)
+    return run_node(config, InitialPeers(hosts, text, peers, peers.absolute(), token=token), resume)
 
 
 def _run_with_rendezvous(config: Config, run: Path, resume: ResumeMode, environ: Mapping[str, str]) -> int:

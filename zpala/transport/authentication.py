@@ -11,7 +11,9 @@ from typing import Final
 
 import zmq
 
+from zpala.gossip.hosts import Host, HostList
 from zpala.transport import sockets
+from zpala.transport.token import Credential, Token
 
 ZAP_ADDRESS: Final = "inproc://zeromq.zap.01"  # libzmq expects the context's ZAP handler here
 LOGGED_MAX: Final = 64  # the most distinct rejection messages that are logged
@@ -30,6 +32,8 @@ class HandshakeFailures:
         self._level = logging.DEBUG if are_normal else logging.WARNING
         self.keys_denied = 0
         self.handshakes_failed = 0
+        self.is_admitted = False  # whether any peer has ever accepted a connection of this node
+        self.failing_peers: dict[int, Host] = {}  # the peers with which a handshake of this node has failed, by rank
         self._logged: set[str] = set()
 
     def log(self, text: str) -> None:
@@ -38,14 +42,14 @@ class HandshakeFailures:
             self._logged.add(text)
             _log.log(self._level, "%s", text)
 
-    def note_incoming(self, router: sockets.MonitoredSocket, *, keyed: bool) -> None:
+    def note_incoming(self, router: sockets.MonitoredSocket, own_key: Credential | None) -> None:
         """Counts and logs the new failed handshakes of connections to this node."""
         for event, value in router.failed_handshakes():
             if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:  # ``Authenticator`` has counted it
                 continue
             self.handshakes_failed += 1
             if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-                self.log(f"a connection to this node was rejected: {explain_failure(value, keyed)}")
+                self.log(f"a connection to this node was rejected: {explain_failure(value, own_key)}")
 
 
 class Authenticator:
@@ -80,12 +84,32 @@ class Authenticator:
         self.socket.send_multipart([link, b"", version, request_id, *status, b""])
 
 
-def explain_failure(value: int, keyed: bool) -> str:
-    """Explains a ``zmq.PROTOCOL_ERROR_*`` to the user. With ``keyed``, this side has a key."""
+def admitted_keys(hosts: HostList, own_key: Credential | None) -> set[str | None]:
+    """Returns the public keys with which other processes may connect to this node."""
+    if isinstance(own_key, Token):
+        return {own_key.client_key.public}
+    return {host.key for host in hosts}
+
+
+def explain_failure(value: int, own_key: Credential | None) -> str:
+    """Explains a ``zmq.PROTOCOL_ERROR_*`` to the user of the process that has ``own_key``."""
     if value == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC:
+        if isinstance(own_key, Token):
+            return f"the peer has another token than the one in {own_key.source}. Give every machine the same token"
         return "the peer expects another key. Check this node's line in every copy of hosts.txt"
     if value != zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
         return "the peer does not speak this protocol"
-    if keyed:
+    if isinstance(own_key, Token):
+        return f"the peer has no token, but there is one in {own_key.source} here. Give every machine the same token"
+    if own_key is not None:
         return "the peer doesn't use keys. Check its copy of hosts.txt"
-    return "the peer uses keys, but this node's hosts.txt has none. Give every node the same hosts.txt"
+    return "the peer uses a token or keys, but there are none here. Give every machine the same token and hosts.txt"
+
+
+def advice_on_hangups(own_key: Credential | None) -> str:
+    """Returns what to check if a node breaks off every handshake, as it does without a reason for a wrong key."""
+    if isinstance(own_key, Token):
+        return f"that it has the same token as {own_key.source} here"
+    if own_key is not None:
+        return "the key on its line of hosts.txt"
+    return "whether it has a token, because there is none here"

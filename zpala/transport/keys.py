@@ -44,7 +44,7 @@ class SecretKey:
 
 
 def default_folder() -> Path:
-    """Returns the folder of secret keys: ``$XDG_CONFIG_HOME/zpala`` or ``~/.config/zpala``."""
+    """Returns the folder of the token and of secret keys: ``$XDG_CONFIG_HOME/zpala`` or ``~/.config/zpala``."""
     configured = os.environ.get("XDG_CONFIG_HOME", "")
     try:
         return user_path(configured if os.path.isabs(configured) else "~/.config") / "zpala"
@@ -57,6 +57,12 @@ def default_folder() -> Path:
 
 def key_in_memory() -> SecretKey:
     public, secret = (z85.decode(text) for text in zmq.curve_keypair())
+    return SecretKey(public.hex(), secret, IN_MEMORY)
+
+
+def key_pair(secret: bytes) -> SecretKey:
+    """Returns the key pair that has these 32 bytes as its secret key."""
+    public = z85.decode(zmq.curve_public(z85.encode(secret)))
     return SecretKey(public.hex(), secret, IN_MEMORY)
 
 
@@ -82,7 +88,7 @@ def new_key(folder: Path | None = None, name: str | None = None) -> SecretKey:
             f"{folder}: can't write the secret key here ({error.strerror}). Choose another --dir."
         ) from None
     try:
-        _write_once(path, _TEXT.format(secret=key.secret.hex()).encode())
+        write_private_file(path, _TEXT.format(secret=key.secret.hex()).encode())
     except FileExistsError:
         raise ConfigError(
             f"{path} exists already. Choose another --name, or print its public key: zpala keys show {path}"
@@ -116,60 +122,62 @@ def secret_keys(place: Path | None) -> tuple[SecretKey, ...]:
 
 
 def read_key(path: Path) -> SecretKey:
-    """Reads a secret key from a file that only this user can access, or raises SecurityError.
+    """Reads a secret key from a file that only this user can access, or raises SecurityError."""
+    text = read_private_text(path, "secret key", "zpala keys new")
+    lines = [line for line in text.splitlines() if line.strip() and not line.startswith("#")]
+    match = _SECRET.fullmatch(lines[0].strip()) if len(lines) == 1 else None
+    if match is None:
+        raise SecurityError(f"{path}: not a secret key. Name a file that 'zpala keys new' created.")
+    return replace(key_pair(bytes.fromhex(match[1])), path=path)
 
-    It checks the owner and the mode of the opened file, so that nobody can replace the file between
-    the check and the reading. No message shows the file's content.
+
+def read_private_text(path: Path, subject: str, command: str) -> str:
+    """Reads a file that only this user can access, or raises SecurityError. Returns "" if it isn't text.
+
+    It checks the owner and the mode of the opened file, so that nobody can replace the file between the check and the
+    reading. Messages call the content ``subject``, and recommend ``command`` for creating it.
     """
     try:
         # Without O_NONBLOCK, opening a named pipe would block.
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         try:
-            status = os.fstat(descriptor)
-            _check_owner(path, status)
+            _check_owner(path, os.fstat(descriptor), subject, command)
             content = os.read(descriptor, _FILE_MAX_BYTES)
         finally:
             os.close(descriptor)
     except OSError as error:
         raise SecurityError(
-            f"{path}: can't read the secret key ({error.strerror}). "
-            "Create one with 'zpala keys new', or name its file with --key."
+            f"{path}: can't read the {subject} ({error.strerror}). "
+            f"Create one with '{command}', or name its file with --key."
         ) from None
     try:
-        text = decode_text(content)
+        return decode_text(content)
     except UnicodeDecodeError:
-        text = ""
-    lines = [line for line in text.splitlines() if line.strip() and not line.startswith("#")]
-    match = _SECRET.fullmatch(lines[0].strip()) if len(lines) == 1 else None
-    if match is None:
-        raise SecurityError(f"{path}: not a secret key. Name a file that 'zpala keys new' created.")
-    secret = bytes.fromhex(match[1])
-    public = z85.decode(zmq.curve_public(z85.encode(secret)))
-    return SecretKey(public.hex(), secret, path)
+        return ""
 
 
-def _check_owner(path: Path, status: os.stat_result) -> None:
-    """Raises SecurityError unless the key file is a regular file that only this user can access."""
+def _check_owner(path: Path, status: os.stat_result, subject: str, command: str) -> None:
+    """Raises SecurityError unless the file is a regular file that only this user can access."""
     if not stat.S_ISREG(status.st_mode):
-        raise SecurityError(f"{path}: not a regular file. Name a file that 'zpala keys new' created.")
+        raise SecurityError(f"{path}: not a regular file. Name a file that '{command}' created.")
     mode = stat.S_IMODE(status.st_mode)
     # Kubernetes mounts a Secret for a non-root user as a file of root that its group can read.
     if status.st_uid == 0 and os.geteuid() != 0 and mode & 0o077 == 0o040:
         return
     if status.st_uid != os.geteuid():
         raise SecurityError(
-            f"{path}: this secret key belongs to another user (user id {status.st_uid}, this "
+            f"{path}: this {subject} belongs to another user (user id {status.st_uid}, this "
             f"process runs as {os.geteuid()}), who can read it. "
-            "Create your own with 'zpala keys new', or change the owner with chown."
+            f"Create your own with '{command}', or change the owner with chown."
         )
     if mode & 0o077:
         raise SecurityError(
-            f"{path}: other users can access this secret key (mode {mode:04o}). If nobody has read "
-            f"it, run chmod 600 {path}. Otherwise create a new one with 'zpala keys new'."
+            f"{path}: other users can access this {subject} (mode {mode:04o}). If nobody has read "
+            f"it, run chmod 600 {path}. Otherwise create a new one with '{command}'."
         )
 
 
-def _write_once(path: Path, content: bytes) -> None:
+def write_private_file(path: Path, content: bytes) -> None:
     """Writes a new file of mode 0600 and flushes it to the disk. Leaves no partial file."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:

@@ -21,9 +21,10 @@ import zmq
 
 from zpala.gossip.hosts import Host, HostList
 from zpala.transport import sockets
-from zpala.transport.authentication import HandshakeFailures, explain_failure
+from zpala.transport.authentication import HandshakeFailures, advice_on_hangups, explain_failure
 from zpala.transport.dns import look_up
 from zpala.transport.keys import SecretKey
+from zpala.transport.token import Credential
 
 REDIAL_S: Final = 5.0
 REDIAL_MAX_S: Final = 60.0
@@ -65,7 +66,7 @@ class OutgoingLinks:
         hosts: HostList,
         payload_bytes: int,
         dead_link_s: float,
-        own_key: SecretKey | None,
+        own_key: Credential | None,
         rejections: HandshakeFailures,
     ) -> None:
         self.hosts = hosts
@@ -127,7 +128,7 @@ class OutgoingLinks:
                 for event, value in dealer.failed_handshakes():
                     if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
                         denied = True
-                    self._note_failure(link, self.hosts[rank].host_port, event, value)
+                    self._note_failure(link, self.hosts[rank], event, value)
             if link.failing_since is not None and now - link.failing_since >= link.redial_after_s:
                 link.failing_since = now
                 link.redial_after_s = min(2 * link.redial_after_s, REDIAL_MAX_S)
@@ -179,26 +180,28 @@ class OutgoingLinks:
                 link.failing_since = None
                 link.redial_after_s = REDIAL_S
                 link.failed_handshakes = 0
+                self._rejections.is_admitted = True
                 return True
         return False
 
-    def _note_failure(self, link: _Link, peer: str, event: int, value: int) -> None:
-        """Counts a failed handshake with ``peer``, and logs the reason if it is known."""
+    def _note_failure(self, link: _Link, host: Host, event: int, value: int) -> None:
+        """Counts a failed handshake with the peer ``host``, and logs the reason if it is known."""
+        peer = host.host_port
         self._rejections.handshakes_failed += 1
-        if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and self._own_key is not None:
+        if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and isinstance(self._own_key, SecretKey):
             key = self._own_key.public
             self._rejections.log(
                 f"{peer} rejects this node, because its hosts.txt doesn't contain this node's key {key}"
             )
         elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-            explanation = explain_failure(value, keyed=self._own_key is not None)
+            explanation = explain_failure(value, self._own_key)
+            self._rejections.failing_peers[host.rank] = host
             self._rejections.log(f"connection to {peer} failed: {explanation}")
         elif value != errno.EAGAIN:
             # EAGAIN is a timeout, which is normal: a starting node listens before it answers.
             link.failed_handshakes += 1
+            self._rejections.failing_peers[host.rank] = host
             if link.failed_handshakes == FAILED_HANDSHAKES_MAX:
                 # A port forwarder without a node behind it hangs up like a node with another key.
-                advice = "Check that its node runs"
-                if self._own_key is not None:
-                    advice += ", and the key on its line of hosts.txt"
+                advice = f"Check that its node runs, and {advice_on_hangups(self._own_key)}"
                 self._rejections.log(f"every handshake with {peer} fails. {advice}")

@@ -8,6 +8,7 @@ from pathlib import Path
 from zpala.errors import ConfigError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.system.paths import decode_text, user_path
+from zpala.transport import token
 
 SLURM = "slurm:"
 DIRECTORY = "dir:"
@@ -21,6 +22,8 @@ def read_hosts(path: Path) -> tuple[str, HostList]:
             content = file.read(BYTES_MAX + 1)
         if len(content) <= BYTES_MAX:
             text = decode_text(content)
+            if token.PATTERN.search(text):
+                raise ConfigError(f"{path} contains a token. Remove it, because every run directory copies this file.")
             return text, parse_hosts(text, str(path))
         reason: str | None = f"it is larger than {BYTES_MAX >> 20} MiB"
     except OSError as error:

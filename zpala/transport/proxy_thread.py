@@ -26,7 +26,7 @@ from zpala.gossip.protocol import Protocol
 from zpala.gossip.topology import Topology
 from zpala.system.threads import BackgroundThread, ThreadErrorCollector
 from zpala.transport import sockets
-from zpala.transport.authentication import Authenticator, HandshakeFailures
+from zpala.transport.authentication import Authenticator, HandshakeFailures, admitted_keys
 from zpala.transport.links import OutgoingLinks
 from zpala.transport.rank_claim import RankClaim
 
@@ -126,7 +126,7 @@ class Proxy:
         return []
 
     def _on_hosts(self, hosts: HostList, topology: Topology, now: float) -> list[events.Action]:
-        self._authenticator.allowed = {host.key for host in hosts}
+        self._authenticator.allowed = admitted_keys(hosts, self._claim.key)
         self._hosts = self._links.hosts = hosts
         return self._protocol.on_hosts(hosts, topology, now)
 
@@ -140,7 +140,7 @@ class Proxy:
             context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))
             # ``context.term`` would wait forever for a socket whose setup has failed.
             stack.callback(context.destroy)
-            allowed_keys = {host.key for host in self._hosts}
+            allowed_keys = admitted_keys(self._hosts, self._claim.key)
             self._authenticator = Authenticator(context, self.rejections, allowed_keys)
             stack.callback(self._authenticator.socket.close, linger=0)
             self._router = sockets.router_socket(context, self._claim.listener, self._dead_link_s, self._claim.key)
@@ -199,7 +199,7 @@ class Proxy:
         if self._authenticator.socket in ready:
             self._authenticator.answer()
         if self._router.monitor in ready:
-            self.rejections.note_incoming(self._router, keyed=self._claim.key is not None)
+            self.rejections.note_incoming(self._router, self._claim.key)
         if self._links.maintain(ready, time.monotonic()):
             self._perform(protocol.on_denied(time.monotonic()))
         if self._router.socket in ready:

@@ -21,6 +21,7 @@ from zpala.gossip.hosts import Host, HostList, check_interface, labels_of, parse
 from zpala.transport import sockets
 from zpala.transport.dns import is_numeric, look_up_all
 from zpala.transport.keys import SecretKey
+from zpala.transport.token import ADVICE, Credential, Token
 
 PORTS = range(20_000, 32_000)  # below the ports that the kernel uses for outgoing connections
 PRIVILEGED_PORTS = 1024  # Only root may listen on lower ports.
@@ -39,7 +40,7 @@ class RankClaim:
 
     rank: int
     listener: socket.socket
-    key: SecretKey | None = None  # None if hosts.txt has no keys
+    key: Credential | None = None  # None if the connections are not encrypted
     # Of two processes with one rank, the later claim wins, even if the other process is slower to start.
     incarnation: int = field(default_factory=time.time_ns)
 
@@ -82,6 +83,7 @@ def claim_rank(
     listen: str | None = None,
     insecure: bool = False,
     keys: Sequence[SecretKey] = (),
+    token: Token | None = None,
     machine: LocalMachine | None = None,
     resumed: Collection[str] = (),
 ) -> RankClaim:
@@ -90,11 +92,11 @@ def claim_rank(
     It takes the first line with an address of this machine and an unused port. If no address
     matches, it looks for the machine's own name. Lines whose names are in ``resumed`` come first,
     because this process has their checkpoints. If the lines have keys, only those count whose
-    secret key is among ``keys``. ``name``, ``listen`` and ``insecure`` are the options of ``zpala
-    node``.
+    secret key is among ``keys``; otherwise ``token`` secures the connections. ``name``, ``listen``
+    and ``insecure`` are the options of ``zpala node``.
 
     Raises PortInUse if the ports of all possible lines are in use, and SecurityError if the secret
-    key is missing or other machines could connect without keys.
+    key is missing or other machines could connect without a token or keys.
     """
     machine = machine or LocalMachine()
     if name is not None:
@@ -106,19 +108,18 @@ def claim_rank(
     if hosts.keyed:
         candidates = _keep_nodes_with_secret_key(candidates, keys)
     for host, address in candidates:
-        if not hosts.keyed and not insecure and not _is_loopback(address):
+        if not hosts.keyed and token is None and not insecure and not _is_loopback(address):
             where = "all addresses of this machine" if address == WILDCARD else address
             raise SecurityError(
                 f"line {host.source_line} of the hosts file ({host.host_port}) accepts connections "
-                f"from other machines ({where}, port {host.port}), but has no key, so anyone could "
-                "join the run. Run 'zpala keys new' on every node and add the public key that it "
-                "prints to the node's line, in every copy of the file. Or, in a network that you "
-                "trust, use --insecure. To try it on one machine, use 127.0.0.1."
+                f"from other machines ({where}, port {host.port}), but there is no token, so anyone could "
+                f"join the run. {ADVICE}. Or, in a network that you trust, use --insecure. "
+                "To try it on one machine, use 127.0.0.1."
             )
     for host, address in sorted(candidates, key=lambda candidate: candidate[0].name not in resumed):
         if (listener := _listen(host, address)) is not None:
             secret_key = next((key for key in keys if key.public == host.key), None)
-            return RankClaim(host.rank, listener, secret_key)
+            return RankClaim(host.rank, listener, secret_key if hosts.keyed else token)
     used = "; ".join(f"line {host.source_line} ({host.name}, port {host.port})" for host, _ in candidates)
     raise PortInUse(
         f"all lines of the hosts file for this node are in use: {used}. Stop the node or program "

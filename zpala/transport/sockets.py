@@ -19,7 +19,7 @@ Reasons for the options (measured with libzmq 4.3.5):
   (TCP_USER_TIMEOUT) frees the buffers of a stopped peer, and keepalive finds a lost one.
 * ``HANDSHAKE_IVL`` closes connections that send nothing after 3 s instead of 30.
 * High-water marks count messages, not bytes.
-* With keys every socket uses CURVE. ``ZAP_ENFORCE_DOMAIN`` makes the ROUTER ask
+* With a token or keys every socket uses CURVE. ``ZAP_ENFORCE_DOMAIN`` makes the ROUTER ask
   ``authentication.Authenticator`` about every key.
 """
 
@@ -34,7 +34,7 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from zpala.gossip.codec import DOWN_HEADER_MAX, UP_MAX
-from zpala.transport.keys import SecretKey
+from zpala.transport.token import Credential, Token
 
 Context = zmq.Context[zmq.Socket[bytes]]
 Socket = zmq.Socket[bytes]
@@ -117,7 +117,7 @@ def endpoint(host: str, port: int) -> str:
 
 
 def router_socket(
-    context: Context, listener: socket.socket, dead_link_s: float = DEAD_LINK_S, own_key: SecretKey | None = None
+    context: Context, listener: socket.socket, dead_link_s: float = DEAD_LINK_S, own_key: Credential | None = None
 ) -> MonitoredSocket:
     """Returns the ROUTER on which a node accepts connections. It takes over ``listener``."""
     host, port = listener.getsockname()[:2]
@@ -127,6 +127,8 @@ def router_socket(
         zmq.SNDHWM: 64,
         zmq.MAXMSGSIZE: UP_MAX + CURVE_OVERHEAD_BYTES,
     }
+    if isinstance(own_key, Token):
+        own_key = own_key.server_key
     if own_key is not None:
         options |= {
             zmq.CURVE_SERVER: 1,
@@ -145,13 +147,14 @@ def dealer_socket(
     address: str,
     payload_bytes: int,
     dead_link_s: float = DEAD_LINK_S,
-    own_key: SecretKey | None = None,
+    own_key: Credential | None = None,
     peer_key: str | None = None,
 ) -> MonitoredSocket:
     """Returns a DEALER that connects and reconnects to one peer's ``endpoint`` in the background.
 
     ``payload_bytes`` is the size of the largest array that the peer may send. With keys, it
     connects only to the node with ``peer_key``, and gives up when that node rejects ``own_key``.
+    With a token, it connects only to a node that has the same one.
     """
     options: dict[int, Any] = {
         zmq.IMMEDIATE: 1,
@@ -162,6 +165,9 @@ def dealer_socket(
         zmq.RECONNECT_IVL_MAX: 1_000,  # reconnects within a second after an outage of any length
         zmq.CONNECT_TIMEOUT: _HANDSHAKE_MS,
     }
+    if isinstance(own_key, Token):
+        peer_key = own_key.server_key.public
+        own_key = own_key.client_key
     if own_key is not None and peer_key is not None:
         options |= {
             zmq.CURVE_SERVERKEY: bytes.fromhex(peer_key),

@@ -18,13 +18,15 @@ from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.messages import Reject, Status, StatusQuery, StopNodeRequest
 from zpala.gossip.phases import Phase
 from zpala.transport import dns, sockets
-from zpala.transport.authentication import explain_failure
+from zpala.transport.authentication import advice_on_hangups, explain_failure
 from zpala.transport.keys import SecretKey
+from zpala.transport.token import Credential
 
 THREADS = 32
 PROBE_S = 0.2  # time without a connection before the port is probed
 CONNECT_S = 2.0
 ANSWER_S = 3.0
+REFUSALS = 2  # A node that ends breaks off one handshake; one with another token or key breaks off all.
 ZMTP_SIGNATURE = b"\xff"  # ZeroMQ sends this byte first on every connection that it accepts.
 
 
@@ -58,9 +60,8 @@ class StatusReply:
         return self.problem in (NoReplyReason.PORT_CLOSED, NoReplyReason.OTHER_PROGRAM)
 
 
-def ask(hosts: HostList, keys: Sequence[SecretKey] = ()) -> list[StatusReply]:
-    """Asks all nodes in parallel for their status, with one of this machine's secret ``keys``."""
-    key = key_among(hosts, keys)
+def ask(hosts: Sequence[Host], key: Credential | None) -> list[StatusReply]:
+    """Asks the nodes ``hosts`` in parallel for their status."""
     with ThreadPoolExecutor(min(THREADS, len(hosts))) as pool:
         return list(pool.map(lambda host: ask_node(host, key), hosts))
 
@@ -71,7 +72,7 @@ def key_among(hosts: HostList, keys: Sequence[SecretKey]) -> SecretKey | None:
 
 
 def ask_node(
-    host: Host, key: SecretKey | None, answer_s: float = ANSWER_S, *, stop: bytes | None = None
+    host: Host, key: Credential | None, answer_s: float = ANSWER_S, *, stop: bytes | None = None
 ) -> StatusReply:
     """Returns one node's status, or the reason why none of its addresses gave one.
 
@@ -90,7 +91,7 @@ def ask_node(
         context: sockets.Context = zmq.Context.instance()
         dealer = sockets.dealer_socket(context, endpoint, 0, CONNECT_S, key, host.key)
         with closing(dealer):
-            answer = _converse(host, address, question, dealer, answer_s, keyed=key is not None)
+            answer = _converse(host, address, question, dealer, answer_s, key)
         if answer.status is not None:
             return answer
         failures.append(answer)
@@ -108,10 +109,11 @@ def _unresolved(host: Host) -> StatusReply:
 
 
 def _converse(
-    host: Host, address: str, question: bytes, dealer: sockets.MonitoredSocket, answer_s: float, *, keyed: bool
+    host: Host, address: str, question: bytes, dealer: sockets.MonitoredSocket, answer_s: float, key: Credential | None
 ) -> StatusReply:
     """Sends ``question`` to one address of the node, and waits for the answer or a problem."""
     asked_at: float | None = None
+    refusals = 0
     advice = (
         "its port is open but silent; the node may be starting, ending or hanging, "
         "or another program may have the port; read its log.txt"
@@ -145,11 +147,14 @@ def _converse(
                 advice = "its copy of hosts.txt doesn't contain this machine's public key"
                 return StatusReply(problem=NoReplyReason.KEY_REJECTED, advice=advice)
             if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-                return StatusReply(problem=NoReplyReason.KEY_MISMATCH, advice=explain_failure(value, keyed))
+                return StatusReply(problem=NoReplyReason.KEY_MISMATCH, advice=explain_failure(value, key))
             # EAGAIN is a timeout, which is normal: a starting node listens before it answers.
-            if asked_at is None and keyed and value != errno.EAGAIN:
-                advice = "it breaks off the handshake; check that its line in hosts.txt has its key"
-                silence = StatusReply(problem=NoReplyReason.KEY_MISMATCH, advice=advice)
+            if asked_at is None and value != errno.EAGAIN:
+                refusals += 1
+        if asked_at is None and refusals >= REFUSALS:
+            # A port forwarder without a node behind it hangs up, too.
+            advice = f"it breaks off the handshake; check {advice_on_hangups(key)}"
+            return _probe(host, address, answer_s) or StatusReply(problem=NoReplyReason.KEY_MISMATCH, advice=advice)
     if asked_at is None:
         return silence
     # ZeroMQ mistakes any program's first bytes for an old version of its protocol, so a successful send doesn't prove

@@ -26,10 +26,11 @@ from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.manifest import DataFile, Manifest, parse_manifest
 from zpala.system.user_code.file_importer import SHIPPED_VARIABLE, import_root
 from zpala.system.user_code.references import CodeReference
+from zpala.transport import token
 
 # A file is a secret key if its first bytes contain one of these markers. File names are unreliable: the input files of
 # some simulator programs end in .key.
-_KEY_MARKS = (b"PRIVATE KEY", b"zpala-secret-key", b"PuTTY-User-Key-File")
+_KEY_MARKS = (b"PRIVATE KEY", b"zpala-secret-key", token.PREFIX.encode(), b"PuTTY-User-Key-File")
 
 
 class UploadBundle:

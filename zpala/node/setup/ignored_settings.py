@@ -141,8 +141,6 @@ def _without_effect(config: Config, network: Network, hosts: HostList) -> Iterat
             yield name, "while gossip.enabled is false"
     if hosts.keyed:
         yield "node.insecure", "because the hosts file has keys"
-    else:
-        yield "node.key", "because the hosts file has no keys, so connections are not encrypted"
 
 
 def _default_values(config: Config, name: str) -> list[object]:

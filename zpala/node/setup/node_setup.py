@@ -47,9 +47,10 @@ from zpala.system.memory import MemoryLimitCheck, free_bytes, total_bytes
 from zpala.system.process_tuning import prepare_process, share_of_cores
 from zpala.system.slurm_allocation import allocated_cores, lacks_gpu
 from zpala.system.wait_notices import waiting_for
-from zpala.transport.keys import secret_keys
+from zpala.transport.keys import SecretKey, secret_keys
 from zpala.transport.rank_claim import LocalMachine, RankClaim, claim_rank
 from zpala.transport.status_client import ask
+from zpala.transport.token import Token
 from zpala.transport.topology_files import load_topology
 
 _log = logging.getLogger(__name__)
@@ -64,6 +65,7 @@ class InitialPeers:
     source: Path  # the name of the list, for messages
     file: Path | None = None  # the hosts file, which is read again during the run
     rendezvous_client: ThreadedRendezvousClient | None = None  # With a rendezvous, it owns the node's rank and port.
+    token: Token | None = None  # It secures the connections if ``hosts`` has no keys.
 
 
 class NodeSetup:
@@ -150,7 +152,7 @@ class NodeSetup:
             return self.peers.rendezvous_client.peers_have_stepped()
         if len(self.peers.hosts) == 1:
             return False
-        answers = ask(self.peers.hosts, [self.claim.key] if self.claim.key else [])
+        answers = ask(self.peers.hosts.hosts, self.claim.key)
         reported_states = [answer.status.reported_state for answer in answers if answer.status is not None]
         return any(reported_state.progress.env_steps or reported_state.version for reported_state in reported_states)
 
@@ -182,7 +184,9 @@ class NodeSetup:
             _log.info("%s: workers = %d, because %s", name, self.preflight.workers, self.preflight.reason)
         for line in [*describe_atari(requested.environment), *describe_controller(requested)]:
             _log.info("%s: %s", name, line)
-        if self.claim.key is not None:
+        if isinstance(self.claim.key, Token):
+            _log.info("connections are encrypted and authenticated with the token in %s", self.claim.key.source)
+        if isinstance(self.claim.key, SecretKey):
             text = "connections are encrypted and authenticated with the secret key %s"
             _log.info(text, self.claim.key.path)
         if (cores := allocated_cores()) is not None:
@@ -263,6 +267,7 @@ def _take_rank(config: Config, peers: InitialPeers) -> tuple[RankClaim, list[int
             listen=node.listen,
             insecure=node.insecure,
             keys=keys,
+            token=peers.token,
             machine=machine,
             resumed=known_nodes(config, hosts),
         )
