@@ -70,6 +70,7 @@ nav:
       - Machines:
           - guides/ssh.md
           - guides/slurm.md
+          - guides/torchrun.md
           - guides/start-nodes.md
           - guides/topologies.md
       - Using a run:

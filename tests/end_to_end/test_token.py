@@ -61,7 +61,7 @@ def test_nodes_with_one_token_grow_refuse_another_and_stop(processes: Processes,
     second.wait_for("averaged with 1/1 peers")
     for name in ("status", "stop"):
         for variables in ({"ZPALA_TOKEN": new_token()}, {}):
-            refused = processes(name, "hosts.txt", cwd=folder, **variables)
+            refused = processes(name, "hosts.txt", cwd=folder, command=ZPALA, **variables)
             assert refused.end() == ExitCode.NETWORK, refused.text
             assert "token" in refused.text
     stop = processes("stop", "hosts.txt", cwd=folder, ZPALA_TOKEN=token)
@@ -74,6 +74,19 @@ def test_a_launch_ignores_the_token(processes: Processes, tmp_path: Path) -> Non
     (tmp_path / "config/zpala").mkdir(parents=True)
     (tmp_path / "config/zpala/token").write_text("invalid")
     variables = {"ZPALA_TOKEN": "invalid", "XDG_CONFIG_HOME": str(tmp_path / "config")}
-    launch = processes("launch", "-n", 1, *SMALL, *PACED, "--total-env-steps", 200, "--run-dir", "run", **variables)
+    launch = processes(
+        "launch",
+        "-n",
+        1,
+        *SMALL,
+        *PACED,
+        "--total-env-steps",
+        200,
+        "--run-dir",
+        "run",
+        cwd=None,
+        command=ZPALA,
+        **variables,
+    )
     assert launch.end() == 0, launch.text
     assert "authenticated with the secret key" in (tmp_path / "run/nodes/n0/log.txt").read_text()

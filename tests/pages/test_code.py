@@ -108,9 +108,9 @@ def test_several_machines_and_the_scripts(processes: Processes, tmp_path: Path) 
     """
     token, node, plot, launch, *others = block_commands(MANUAL["start/several-machines.md"])
     processes.hosts(1)
-    configuration = {"XDG_CONFIG_HOME": str(tmp_path / ".config")}
-    assert processes(*shlex.split(token)[1:], **configuration).end() == 0
-    first = processes(*shlex.split(node)[1:], "--num-envs", 2, "--total-env-steps", 1000, **configuration)
+    configuration = str(tmp_path / ".config")
+    assert processes(*shlex.split(token)[1:], XDG_CONFIG_HOME=configuration).end() == 0
+    first = processes(*shlex.split(node)[1:], "--num-envs", 2, "--total-env-steps", 1000, XDG_CONFIG_HOME=configuration)
     assert first.end() == 0, first.text
     assert "with the token in" in first.text
     assert plot.startswith("zpala plot runs/latest")  # No game of Pong ends within this budget.

@@ -7,7 +7,8 @@ import logging
 import os
 import threading
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from zpala.averaging.flat_model import FlatModel
 from zpala.averaging.optimizer_state_transfer import OptimizerStateCopier
 from zpala.averaging.same_seed_check import SameSeedCheck
 from zpala.averaging.slurm_hosts import step_hosts
+from zpala.averaging.torchrun_hosts import TorchrunVariables, find_peers
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.errors import ConfigError, Error
 from zpala.gossip.codec import shortened
@@ -30,6 +32,7 @@ from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.settings import GossipSettings
 from zpala.system.paths import user_path
+from zpala.system.process_count import process_count
 from zpala.system.threads import ThreadErrorCollector
 from zpala.transport.keys import secret_keys
 from zpala.transport.peers_option import SLURM, read_hosts
@@ -41,11 +44,18 @@ NO_END = 2**62  # a number of steps that is never reached: the training loop dec
 FROZEN = "frozen"  # name of the state vector that holds the checksum of the frozen parameters
 
 # Errors name options of ``zpala node``. These are the matching arguments of ``Gossip``.
-_ARGUMENTS = {"--insecure": "insecure=True", "--peers": "peers", "--name": "name", "--key": "key"}
+_ARGUMENTS = {
+    "--insecure": "insecure=True",
+    "--peers": "peers",
+    "--name": "name",
+    "--key": "key",
+    "--start-timeout": "start_timeout_s",
+}
 _listeners: set[int] = set()  # file descriptors of the ports of all open ``Gossip`` objects
 # The claims that ``rank`` has made and no ``Gossip`` has taken over yet, by ``_peers_key``.
 _pending_claims: dict[str, RankClaim] = {}
 _claimed_hosts: dict[str, Host] = {}  # the host that this process claimed last, by ``_peers_key``
+_torchrun_hosts: dict[TorchrunVariables, HostList] = {}  # A later ``Gossip`` reuses the addresses of the first.
 _log = logging.getLogger(__name__)
 
 
@@ -68,7 +78,8 @@ class Gossip:
     """Averages ``model`` with the models of the other processes in ``peers`` while they all train.
 
     Run the same program on every machine. Each process finds its own address in the file ``peers``.
-    To run several processes on one machine, list that machine several times.
+    To run several processes on one machine, list that machine several times. Under torchrun,
+    leave out ``peers``.
 
     The constructor waits for the other processes. All of them start with the same parameters, and a
     process that joins later starts with the parameters of a peer. Random pairs of processes then
@@ -95,7 +106,8 @@ class Gossip:
             local, and must be equal in all processes.
         optimizer: One optimiser or several. A process that joins late copies their state together
             with the model.
-        peers: A file with a line ``host:port`` for every process, or ``slurm:``.
+        peers: A file with a line ``host:port`` for every process, or ``slurm:``. By default,
+            torchrun's variables RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT describe the processes.
         name: The name of this process in ``peers``. Use it to choose between several entries that
             have this machine's address.
         key: The file with the token, or with the secret key if ``peers`` lists public keys. By default,
@@ -129,7 +141,7 @@ class Gossip:
         model: nn.Module,
         optimizer: Optimizer | Iterable[Optimizer] | None = None,
         *,
-        peers: str | Path,
+        peers: str | Path | None = None,
         name: str | None = None,
         key: str | Path | None = None,
         insecure: bool = False,
@@ -151,7 +163,11 @@ class Gossip:
         self._model = FlatModel(model)
         self._updates = 0
         self._stepping = threading.Lock()
-        hosts, claim = _claim(peers, name, key, insecure)
+        with _named_as_arguments():
+            if peers is None:
+                hosts, claim = _claim_under_torchrun(name, key, insecure, gossip_settings.start_timeout_s)
+            else:
+                hosts, claim = _claim_line(peers, name, key, insecure)
         try:
             topology = load_topology(gossip_settings.topology, len(hosts))
             optimizer_states = OptimizerStateCopier(optimizers, self._model)
@@ -168,13 +184,14 @@ class Gossip:
                 PriorTraining(version=optimizer_states.steps),
                 TrainingLoopModel(self._model, optimizer_states),
                 ProcessHooks(ThreadErrorCollector()),
-                hosts_file=None if str(peers).startswith(SLURM) else user_path(peers).absolute(),
+                hosts_file=None if peers is None or str(peers).startswith(SLURM) else user_path(peers).absolute(),
             )
         except BaseException:
             claim.close()
             raise
         self.rank = claim.rank
         self.size = len(hosts)
+        process_count(os.environ).warn_if_more_than(self.size)
         listener = claim.listener.fileno()
         # The finalizer also runs at the end of the program, and when this object is collected.
         self._leave = weakref.finalize(self, _leave, self._connection, claim, listener, os.getpid())
@@ -246,7 +263,9 @@ class Gossip:
         self.close()
 
 
-def rank(peers: str | Path, *, name: str | None = None, key: str | Path | None = None, insecure: bool = False) -> int:
+def rank(
+    peers: str | Path | None = None, *, name: str | None = None, key: str | Path | None = None, insecure: bool = False
+) -> int:
     """Returns the position of this process in ``peers``, from 0, before there is a model.
 
     Use it to give every process its own seed and data. The process reserves its rank, so no other
@@ -258,7 +277,8 @@ def rank(peers: str | Path, *, name: str | None = None, key: str | Path | None =
         ```
 
     Args:
-        peers: A file with a line ``host:port`` for every process, or ``slurm:``.
+        peers: A file with a line ``host:port`` for every process, or ``slurm:``. By default,
+            torchrun's variables RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT describe the processes.
         name: The name of this process in ``peers``. Use it to choose between several entries that
             have this machine's address.
         key: The file with the token, or with the secret key if ``peers`` lists public keys. By default,
@@ -273,9 +293,13 @@ def rank(peers: str | Path, *, name: str | None = None, key: str | Path | None =
         NetworkError: The port is in use.
         SecurityError: The token or key is missing, invalid, unsafe or refused.
     """
+    if peers is None:
+        with _named_as_arguments():
+            return TorchrunVariables.read(os.environ).rank
     peers_key = _peers_key(peers)
     if peers_key not in _claimed_hosts:
-        _, claim = _claim(peers, name, key, insecure)
+        with _named_as_arguments():
+            _, claim = _claim_line(peers, name, key, insecure)
         _pending_claims[peers_key] = claim
     return _claimed_hosts[peers_key].rank
 
@@ -284,38 +308,59 @@ def _peers_key(peers: str | Path) -> str:
     return str(peers) if str(peers).startswith(SLURM) else str(user_path(peers).absolute())
 
 
-def _claim(peers: str | Path, name: str | None, key: str | Path | None, insecure: bool) -> tuple[HostList, RankClaim]:
-    """Reads ``peers``, and claims a rank by listening on its port, unless ``zpala.rank`` has already claimed one."""
-    path = user_path(peers)
-    peers_key = _peers_key(peers)
+@contextmanager
+def _named_as_arguments() -> Iterator[None]:
+    """Replaces the options of the command line in an error's message with the arguments of ``Gossip``."""
     try:
-        task = None
-        if str(path).startswith(SLURM):
-            hosts, task = step_hosts(str(path), os.environ)
-        else:
-            _, hosts = read_hosts(path)
-        claim = _pending_claims.pop(peers_key, None)
-        if claim is None:
-            key_path = None if key is None else user_path(key)
-            token = None if hosts.keyed else find_token(key_path)
-            keys = secret_keys(key_path) if hosts.keyed else ()
-            claimed_before = [_claimed_hosts[peers_key].name] if peers_key in _claimed_hosts else []
-            claim = claim_rank(
-                hosts, name=name or task, insecure=insecure, keys=keys, token=token, resumed=claimed_before
-            )
-        elif name not in (None, hosts[claim.rank].name, hosts[claim.rank].host_port):
-            claim.close()
-            raise ConfigError(
-                f"name is {name!r}, but zpala.rank() has chosen {hosts[claim.rank].name}. Give rank() the same name."
-            )
-    except Error as error:  # The message names options of the command line.
+        yield
+    except Error as error:
         text = str(error)
         for option, argument in _ARGUMENTS.items():
             text = text.replace(option, argument)
         if _listeners and "in use" in text:
             text += " This process has an open Gossip object: call its close()."
         raise type(error)(text) from None
+
+
+def _claim_line(
+    peers: str | Path, name: str | None, key: str | Path | None, insecure: bool
+) -> tuple[HostList, RankClaim]:
+    """Reads ``peers``, and claims a rank by listening on its port, unless ``zpala.rank`` has already claimed one."""
+    path = user_path(peers)
+    peers_key = _peers_key(peers)
+    task = None
+    if str(path).startswith(SLURM):
+        hosts, task = step_hosts(str(path), os.environ)
+    else:
+        _, hosts = read_hosts(path)
+    claim = _pending_claims.pop(peers_key, None)
+    if claim is None:
+        key_path = None if key is None else user_path(key)
+        token = None if hosts.keyed else find_token(key_path)
+        keys = secret_keys(key_path) if hosts.keyed else ()
+        claimed_before = [_claimed_hosts[peers_key].name] if peers_key in _claimed_hosts else []
+        claim = claim_rank(hosts, name=name or task, insecure=insecure, keys=keys, token=token, resumed=claimed_before)
+    elif name not in (None, hosts[claim.rank].name, hosts[claim.rank].host_port):
+        claim.close()
+        raise ConfigError(
+            f"name is {name!r}, but zpala.rank() has chosen {hosts[claim.rank].name}. Give rank() the same name."
+        )
     _claimed_hosts[peers_key] = hosts[claim.rank]
+    return hosts, claim
+
+
+def _claim_under_torchrun(
+    name: str | None, key: str | Path | None, insecure: bool, limit_s: float
+) -> tuple[HostList, RankClaim]:
+    """Finds the peers through torchrun's store, or listens on the port that this process has published there before."""
+    job = TorchrunVariables.read(os.environ)
+    if name is not None:
+        raise ConfigError(f"name is {name!r}, but without peers, the variable RANK names the process. Leave it out.")
+    token = find_token(None if key is None else user_path(key))
+    if (hosts := _torchrun_hosts.get(job)) is not None:
+        return hosts, claim_rank(hosts, name=hosts[job.rank].name, insecure=insecure, token=token)
+    _, hosts, claim = find_peers(job, token, limit_s=limit_s, insecure=insecure)
+    _torchrun_hosts[job] = hosts
     return hosts, claim
 
 

@@ -57,10 +57,12 @@ class ErrorReportingCommand(TyperCommand):
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]
+        from zpala.system.process_count import initial_process_count
         from zpala.system.slurm_allocation import hide_job_layout
         from zpala.system.torch_env_vars import prepare_import
 
         separate_output()
+        initial_process_count()
         # This must come first: reading the settings imports the algorithm, and with it PyTorch.
         hide_job_layout()
         prepare_import()

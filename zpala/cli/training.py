@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 from pathlib import Path
@@ -22,15 +23,15 @@ SEEDS_MAX = 100
 @with_settings()
 def node(
     peers: Annotated[
-        Path,
+        Path | None,
         path_option(
             metavar="HOSTS.txt",
             envvar="ZPALA_PEERS",
             help="File with one line for each node: '[name] host:port'. "
             "Instead of a file, write dir:PATH to rendezvous in a shared run directory, or slurm: to do "
-            "so in a Slurm job.",
+            "so in a Slurm job. Under torchrun, leave it out.",
         ),
-    ],
+    ] = None,
     run_file: RunFile = None,
     resume: Annotated[
         ResumeMode,
@@ -52,6 +53,8 @@ def node(
       zpala node --peers hosts.txt --preset cartpole
       zpala node --peers hosts.txt --env my_env.py:make --algorithm ppo
     """
+    if peers is None and "RANK" not in os.environ:
+        raise ConfigError("name a hosts.txt with --peers, or start this command with torchrun.")
     from zpala.runs.code_snapshot import load_snapshot_objects
 
     load_snapshot_objects()

@@ -8,13 +8,14 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from zpala.config.sections import Config
-from zpala.errors import ConfigError, ExitCode
+from zpala.errors import ConfigError, Error, ExitCode
 from zpala.node.setup.rendezvous_client import RunIsFinished, ThreadedRendezvousClient
 from zpala.runs.directory import ResumeMode
 from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.manifest import digest, newest_manifest
 from zpala.runs.rendezvous import written_by_owner
 from zpala.system.child_process import start_fork_server
+from zpala.system.process_count import initial_process_count
 from zpala.system.signals import end_on_signals
 from zpala.system.stdio import print_result
 from zpala.system.user_code.file_importer import SNAPSHOT_VARIABLE
@@ -24,19 +25,23 @@ from zpala.transport.topology_files import load_topology
 
 
 def start_node(
-    config: Config, *, peers: Path, resume: ResumeMode = ResumeMode.NEVER, environ: Mapping[str, str] = os.environ
+    config: Config,
+    *,
+    peers: Path | None,
+    resume: ResumeMode = ResumeMode.NEVER,
+    environ: Mapping[str, str] = os.environ,
 ) -> int:
     """Runs ``zpala node``: trains as one node of a run until it ends, and returns the exit status.
 
     ``peers`` is a hosts file. With ``dir:PATH`` or ``slurm:``, the nodes find each other through a rendezvous in the
-    run directory.
+    run directory. With None, they do so through torchrun's store.
     """
     end_on_signals()
     environ = dict(environ)
     os.environ.pop(tokens.VARIABLE, None)  # Simulators and wandb would inherit it.
     check_wandb(config)
     learning = {name: value for name, value in config.values().items() if name[:5] != "node."}
-    run = rendezvous_folder(peers, config.run.directory, digest(learning)[:6], environ)
+    run = None if peers is None else rendezvous_folder(peers, config.run.directory, digest(learning)[:6], environ)
     if run is not None:
         with written_by_owner():
             return _run_with_rendezvous(config, run, resume, environ)
@@ -45,6 +50,8 @@ def start_node(
             f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints are found."
         )
     _preload_workers(config)
+    if peers is None:
+        return _run_under_torchrun(config, resume, environ)
     text, hosts = read_hosts(peers)
     token = None if hosts.keyed else tokens.find_token(config.node.key, environ)
     load_topology(config.gossip.topology, len(hosts))
@@ -53,6 +60,24 @@ def start_node(
 
     # The path is absolute, because an environment may change the working directory.
     return run_node(config, InitialPeers(hosts, text, peers, peers.absolute(), token=token), resume)
+
+
+def _run_under_torchrun(config: Config, resume: ResumeMode, environ: Mapping[str, str]) -> int:
+    """Runs a node that finds its peers through torchrun's store, and returns its exit status."""
+    from zpala.averaging.torchrun_hosts import SOURCE, TorchrunVariables, find_peers
+
+    job = TorchrunVariables.read(environ)
+    node = config.node
+    if node.name is not None:
+        raise ConfigError(f"--name {node.name}: without --peers, the variable RANK names the node. Leave it out.")
+    token = tokens.find_token(node.key, environ)
+    load_topology(config.gossip.topology, job.size)
+    limit_s = config.gossip.start_timeout_s
+    text, hosts, claim = find_peers(job, token, limit_s=limit_s, listen=node.listen, insecure=node.insecure)
+    from zpala.node.node import run_node
+    from zpala.node.setup.node_setup import InitialPeers
+
+    return run_node(config, InitialPeers(hosts, text, Path(SOURCE), claim=claim, local_rank=job.local_rank), resume)
 
 
 def _run_with_rendezvous(config: Config, run: Path, resume: ResumeMode, environ: Mapping[str, str]) -> int:
@@ -76,8 +101,13 @@ def _run_with_rendezvous(config: Config, run: Path, resume: ResumeMode, environ:
         from zpala.node.node import run_node
         from zpala.node.setup.node_setup import InitialPeers
 
+        if config.gossip.wait_for == "all":
+            rendezvous_client.await_processes(initial_process_count())
         peers = InitialPeers(rendezvous_client.hosts(), "", run, rendezvous_client=rendezvous_client)
         exit_code = run_node(config.with_run(directory=run), peers, ResumeMode.AUTO)
+    except Error as error:
+        exit_code = error.exit_code
+        raise
     finally:
         rendezvous_client.close(exit_code)
     return exit_code

@@ -20,6 +20,7 @@ from zpala.runs.directory import LaunchInfo, LaunchMethod, write_facts
 from zpala.runs.manifest import Manifest, SourceFile, _at_origin
 from zpala.system.user_code.file_importer import SHIPPED_VARIABLE
 from zpala.transport.keys import new_key
+from zpala.transport.token import new_token
 
 needs_ssh = pytest.mark.skipif(shutil.which("ssh") is None, reason="needs the package openssh-client")
 
@@ -45,10 +46,11 @@ def test_a_folder_is_shipped_without_runs_tools_loops_and_secrets(
     (tmp_path / "maps/up").symlink_to(tmp_path)
     new_key(tmp_path / "maps", "node")
     make_key(tmp_path / "maps/login")
+    (tmp_path / "maps/secret").write_text(new_token())
     data, line = data_files([tmp_path])
     assert list(data) == ["maps/crash.key", "maps/login.pub"]
     assert "2 file(s)" in line
-    assert "weather, maps/login, maps/node.key and 1 more" in line
+    assert "weather, maps/login, maps/node.key and 2 more" in line
     assert list(data_files([tmp_path / "weather", tmp_path / "maps/token.txt"])[0]) == [
         "weather/rain.csv",
         "maps/token.txt",

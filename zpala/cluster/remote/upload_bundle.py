@@ -30,7 +30,7 @@ from zpala.transport import token
 
 # A file is a secret key if its first bytes contain one of these markers. File names are unreliable: the input files of
 # some simulator programs end in .key.
-_KEY_MARKS = (b"PRIVATE KEY", b"zpala-secret-key", token.PREFIX.encode(), b"PuTTY-User-Key-File")
+_KEY_MARKS = (b"PRIVATE KEY", b"zpala-secret-key", b"PuTTY-User-Key-File")
 
 
 class UploadBundle:
@@ -162,7 +162,8 @@ def _ignored_by_git(top: Path) -> set[Path]:
 def _is_secret_key(file: Path) -> bool:
     with file.open("rb") as stream:
         beginning = stream.read(4096)
-    return any(mark in beginning for mark in _KEY_MARKS)
+    is_token = token.PATTERN.search(beginning.decode("latin-1")) is not None
+    return is_token or any(mark in beginning for mark in _KEY_MARKS)
 
 
 def _is_data_folder(folder: Path) -> bool:

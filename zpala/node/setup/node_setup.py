@@ -44,6 +44,7 @@ from zpala.runs.manifest import make_manifest
 from zpala.system.child_process import stop_fork_server
 from zpala.system.device_choice import choose_device
 from zpala.system.memory import MemoryLimitCheck, free_bytes, total_bytes
+from zpala.system.process_count import initial_process_count
 from zpala.system.process_tuning import prepare_process, share_of_cores
 from zpala.system.slurm_allocation import allocated_cores, lacks_gpu
 from zpala.system.wait_notices import waiting_for
@@ -66,6 +67,8 @@ class InitialPeers:
     file: Path | None = None  # the hosts file, which is read again during the run
     rendezvous_client: ThreadedRendezvousClient | None = None  # With a rendezvous, it owns the node's rank and port.
     token: Token | None = None  # It secures the connections if ``hosts`` has no keys.
+    claim: RankClaim | None = None  # Under torchrun, the node has taken its port before it knew the hosts.
+    local_rank: int | None = None  # torchrun's LOCAL_RANK, which chooses the GPU
 
 
 class NodeSetup:
@@ -108,6 +111,8 @@ class NodeSetup:
 
         # Prepare the process, and build the network.
         position = sum(rank < self.claim.rank for rank in local_ranks)
+        if peers.local_rank is not None:
+            position = peers.local_rank
         self._device_choice = choose_device(config.node.device, position)
         self.device = self._device_choice.device
         self.memory = MemoryLimitCheck(config.node.max_memory_mb, total_bytes())
@@ -189,6 +194,9 @@ class NodeSetup:
         if isinstance(self.claim.key, SecretKey):
             text = "connections are encrypted and authenticated with the secret key %s"
             _log.info(text, self.claim.key.path)
+        # ``zpala launch`` gives its nodes names and keys, and they inherit variables that are not about them.
+        if requested.node.name is None or not self.peers.hosts.keyed:
+            initial_process_count().warn_if_more_than(sum(bool(peer.address) for peer in self.peers.hosts))
         if (cores := allocated_cores()) is not None:
             self._log_allocation(cores)
         for advice in advice_on_algorithm(requested, better_option(requested, spec)):
@@ -261,7 +269,7 @@ def _take_rank(config: Config, peers: InitialPeers) -> tuple[RankClaim, list[int
     machine = LocalMachine()
     keys = secret_keys(node.key) if hosts.keyed else ()
     try:
-        claim = claim_rank(
+        claim = peers.claim or claim_rank(
             hosts,
             name=node.name,
             listen=node.listen,

@@ -20,11 +20,11 @@ from pathlib import Path
 from typing import NoReturn
 
 from zpala.config.sections import Config
-from zpala.errors import ConfigError, Error, ExitCode
+from zpala.errors import ConfigError, Error, ExitCode, NetworkError
 from zpala.gossip import codec
 from zpala.gossip.hosts import HostList
 from zpala.gossip.topology import Topology
-from zpala.runs.directory import LaunchInfo, writing
+from zpala.runs.directory import LaunchInfo, LaunchMethod, writing
 from zpala.runs.manifest import digest
 from zpala.runs.rendezvous import (
     BEAT_S,
@@ -37,7 +37,9 @@ from zpala.runs.rendezvous import (
     open_rendezvous,
     rank_of,
 )
+from zpala.system.process_count import ProcessCount
 from zpala.system.stdio import print_error
+from zpala.system.wait_notices import waiting_for
 from zpala.transport.keys import key_in_memory
 from zpala.transport.proxy_thread import Proxy
 from zpala.transport.rank_claim import RankClaim, listen_anywhere
@@ -198,6 +200,14 @@ class RendezvousClient:
         with self._lock:
             return any(peer.entry.cluster_env_steps for peer in self._failure_detector.peers.values())
 
+    def recent_entries(self) -> list[RendezvousEntry]:
+        """Returns the entries of this process and of those that have lived since its start, not of earlier attempts."""
+        self.hosts()
+        with self._lock:
+            peers = self._failure_detector.peers.values()
+            recent = [peer.entry for peer in peers if peer.has_changed or peer.entry.arrival >= self._entry.arrival]
+            return [self._entry, *recent]
+
     def is_checkpoint_due(self) -> bool:
         """Returns whether there are live peers that have made env_steps, and all of them are shutting down.
 
@@ -327,6 +337,7 @@ class ThreadedRendezvousClient(RendezvousClient):
 
     def __init__(self, run: Path, config: Config, environ: Mapping[str, str]) -> None:
         facts = open_rendezvous(run)
+        self._is_launched = facts.launcher is not LaunchMethod.DIRECTORY
         with writing(run):
             super().__init__(Rendezvous(run, checks=True), facts, config, time.monotonic)
             listener, addresses = listen_anywhere(config.node.listen)
@@ -349,6 +360,24 @@ class ThreadedRendezvousClient(RendezvousClient):
                 on_error.pop_all()
         self.claim = RankClaim(self._entry.rank, listener, key)
         threading.Thread(target=self._heartbeat_loop, name="rendezvous", daemon=True).start()
+
+    def await_processes(self, started: ProcessCount) -> None:
+        """Waits until as many nodes have registered as processes were ``started``, or raises NetworkError.
+
+        If a node of another machine has registered, the folder is shared, so the run may begin without the others.
+        """
+        if self._is_launched:  # The variable is the launcher's own.
+            return
+        deadline = time.monotonic() + self.patience_s
+        with waiting_for(f"all {started.number} processes to register in {self._rendezvous.path}"):
+            while len(entries := self.recent_entries()) < started.number and time.monotonic() < deadline:
+                time.sleep(POLL_S / 4)
+        if len(entries) < started.number and len({entry.machine for entry in entries}) == 1:
+            raise NetworkError(
+                f"{started}, but only {len(entries)} of them registered in {self._rendezvous.path} within "
+                f"{self.patience_s:g} s, and none from another machine. Name a folder that all machines share, or "
+                "under torchrun leave out --peers. If you want separate runs, add --wait-for 1."
+            )
 
     def await_checkpoints(self, check: Callable[[], None]) -> None:
         """Waits for the checkpoints of nodes that are shutting down, unless a node still trains.
