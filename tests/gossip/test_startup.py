@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import random
 from collections.abc import Iterable
+from typing import Literal
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from tests.gossip.test_protocol import hello, make
 from tests.sim.cluster import VirtualCluster, ring
 from tests.sim.node import SimulatedNode
+from zpala.errors import ExitCode
 from zpala.gossip.events import StateCaptured
 from zpala.gossip.membership import Member
 from zpala.gossip.messages import Hello, ProcessProgress, ReportedState, TrainingStateData, Welcome
@@ -112,6 +114,31 @@ def test_after_the_timeout_it_starts_with_the_connected_nodes_and_logs_it() -> N
     view = cluster.nodes[1].learner.view
     assert view is not None
     assert view.unmet == (0,)
+
+
+@pytest.mark.parametrize("wait_for", ["all", 1])
+def test_nodes_that_require_the_first_one_fail_after_the_timeout_and_start_no_run(wait_for: Literal["all", 1]) -> None:
+    settings = GossipSettings(require_first_node=True, start_timeout_s=4.0, wait_for=wait_for)
+    cluster = VirtualCluster(3, 3, settings=settings, start_times=[1e6, 0.0, 1.0])
+    cluster.run(3.9)
+    assert not any(node.fatal for node in cluster.nodes)
+    cluster.run(4.0)
+    for node in cluster.nodes[1:]:
+        assert RUNNING not in node.phases
+        assert node.fatal is not None
+        assert node.fatal.exit_code == ExitCode.NETWORK
+        assert "gossip.require_first_node" in node.fatal.text
+
+
+def test_a_node_that_requires_the_first_one_joins_a_run_that_has_lost_it() -> None:
+    settings = GossipSettings(require_first_node=True, start_timeout_s=4.0)
+    cluster = VirtualCluster(3, 3, settings=settings, start_times=[3.0, 0.0, 20.0])
+    cluster.run(10.0)
+    assert [node.learner.state for node in cluster.nodes] == ["learning", "learning", "waiting"]
+    cluster.kill(0)
+    cluster.run(20.0)
+    assert cluster.nodes[2].learner.state == "learning"
+    assert cluster.nodes[2].protocol.run_id == cluster.nodes[1].protocol.run_id
 
 
 def test_wait_for_a_number() -> None:

@@ -38,6 +38,11 @@ class GossipSettings(BaseModel):
         "all", description="Number of nodes to wait for before training starts."
     )
     start_timeout_s: float = Field(60.0, ge=0, description="Longest wait at the start; then the connected nodes begin.")
+    require_first_node: bool = Field(
+        False,
+        description="Never start a run without the first node of hosts.txt. A node that has found neither that node "
+        "nor a run after start_timeout_s ends with exit status 3.",
+    )
     exchange_timeout_s: float = Field(
         5.0, gt=0, description=("Timeout of averaging with a peer; must exceed the time to send the model twice.")
     )

@@ -135,6 +135,9 @@ class Startup:
             if undialled := {host.rank for host in missing if host.rank not in node.members}:
                 node.sought |= undialled
                 return
+            if self._settings.require_first_node and node.hosts[0] in missing:
+                self._wait_for_first_node(now)
+                return
             is_unexpected = self._settings.wait_for == "all" and not node.hosts.is_rendezvous
             without = f" without {labels_of(missing)}" if missing else ""
             node.out.log(
@@ -143,6 +146,17 @@ class Startup:
             self._was_alone = not seen
             # The state is captured now, so that the others get it even if the first update is slow.
             self._donor.capture()
+
+    def _wait_for_first_node(self, now: float) -> None:
+        """Fails once the start timeout has passed, because this node must not start a run without the first one."""
+        node = self._node
+        limit_s = self._settings.start_timeout_s
+        if now >= node.since + limit_s:
+            node.fail(
+                ExitCode.NETWORK,
+                f"found neither a run nor the first node, {node.hosts[0].label}, within {limit_s:g} s, and "
+                "gossip.require_first_node forbids a start without it. Unless the run has ended, read that node's log.",
+            )
 
     def _has_enough_nodes(self, connected: int, now: float) -> bool:
         """Returns whether the run can start with ``connected`` nodes, this one included."""
