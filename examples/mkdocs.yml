@@ -71,6 +71,7 @@ nav:
           - guides/ssh.md
           - guides/slurm.md
           - guides/torchrun.md
+          - guides/kubernetes.md
           - guides/start-nodes.md
           - guides/topologies.md
       - Using a run:

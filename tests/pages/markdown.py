@@ -36,4 +36,5 @@ def commands(page: str) -> list[str]:
 
 
 def _only_commands(lines: list[str]) -> list[str]:
-    return [line.partition("  #")[0].strip() for line in lines if re.match(r"(zpala|make|python -m) ", line)]
+    own_lines = [line for line in lines if re.match(r"(zpala|make|python -m) ", line)]
+    return [re.split(r"  #| \| ", line)[0].strip() for line in own_lines]  # without a comment or the rest of a pipeline
