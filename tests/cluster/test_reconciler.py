@@ -170,6 +170,13 @@ def test_nodes_that_finish_without_having_met_are_no_success() -> None:
     assert (status(set(), set()), status({1}, {0})) == (ExitCode.FINISHED, ExitCode.NETWORK)
 
 
+def test_an_outvoted_node_is_not_restarted_and_does_not_fail_a_finished_run() -> None:
+    outvoted = replace(training(1, set(), 1.0), last=ObservedNodeStatus(ProcessStage.ENDED, ExitCode.OUTVOTED))
+    assert reconcile(RUN, ObservedState(60.0, [training(0, set(), 1.0), outvoted], True)) == []
+    finished = replace(training(0, set(), 1.0), last=ObservedNodeStatus(ProcessStage.ENDED, 0))
+    assert exit_status(ObservedState(60.0, [finished, outvoted], True)) == ExitCode.FINISHED
+
+
 def test_a_node_that_started_too_late_for_the_run_was_never_reached() -> None:
     late = track_node(1, ObservedNodeStatus(ProcessStage.TRAINING), 0.0)
     assert never_reached(ObservedState(2.0, [training(0, {1}, 1.0), late], True)) == [1]

@@ -27,7 +27,16 @@ from zpala.cluster.status import NodeReport, StatusPoller, as_text, compared
 from zpala.errors import RunDirectoryError
 from zpala.gossip import codec
 from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.messages import EpisodeMeans, PeerStatusEntry, ProcessProgress, ReportedState, Status, StatusQuery
+from zpala.gossip.messages import (
+    EpisodeMeans,
+    PeerStatusEntry,
+    ProcessProgress,
+    ReportedState,
+    Status,
+    StatusQuery,
+    Verdict,
+    VerdictState,
+)
 from zpala.runs.directory import create_node_directory
 from zpala.runs.metrics_log import format_line
 from zpala.transport.keys import new_key
@@ -148,6 +157,10 @@ def test_nodes_that_differ_from_most_others() -> None:
         compared([hosts[4]], [ObservedNodeStatus(ProcessStage.TRAINING, status=isolated)])[0].advice
         == "it has not averaged"
     )
+    witness = replace(last, verdicts=((0, Verdict(VerdictState.ENDED, "reward", 1e6, 1.0)),))
+    gone, _ = compared([hosts[0], hosts[4]], [ObservedNodeStatus(), ObservedNodeStatus(status=witness)])
+    assert "outvoted" in gone.advice
+    assert "reward has the size 1e+06" in gone.advice
     starting = Status(
         node="n0",
         rank=0,

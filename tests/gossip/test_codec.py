@@ -122,7 +122,7 @@ def test_every_message_has_a_sample() -> None:
 
 
 def test_hand_worked_frame() -> None:
-    frame = b"ZPA1\x0f\x04\x84" + b"\xa7session\x05" + b"\xa8state_id\x00" + b"\xa4part\x01" + b"\xaaage_max_ms\x00"
+    frame = b"ZPA1\x10\x04\x84" + b"\xa7session\x05" + b"\xa8state_id\x00" + b"\xa4part\x01" + b"\xaaage_max_ms\x00"
     assert encode(m.TrainingStateRequest(session=5, part=1)) == frame
     assert decode_up(frame) == m.TrainingStateRequest(session=5, part=1)
 
@@ -139,8 +139,8 @@ def test_numpy_numbers_become_plain_ones() -> None:
         (b"ZPA2\x01\x07", "magic"),
         (b"GET / ", "magic"),
         (b"ZPA1\x01\x07", "version"),
-        (b"ZPA1\x0f\x3f", "type"),
-        (b"ZPA1\x0f", "limit"),
+        (b"ZPA1\x10\x3f", "type"),
+        (b"ZPA1\x10", "limit"),
     ],
 )
 def test_frames_of_others(start: bytes, code: str) -> None:
@@ -159,7 +159,8 @@ def test_frame_length_limit(message: m.Message, limit: int) -> None:
 
 def test_the_longest_heartbeat_can_be_sent() -> None:
     reported_state = dataclasses.replace(REPORTED_STATE, progress=m.ProcessProgress(2**40, 2**50, MOST_EPISODES))
-    entry = m.ProcessEntry(65535, U64_MAX, 2**40, m.AGE_UNKNOWN, "rejoining", 2**40, MOST_EPISODES, 2**40)
+    standing = m.Standing(verdict=m.Verdict(m.VerdictState.SUSPECTED, "learning_rate", 1.0, 1.0, 2**30, 2**30))
+    entry = m.ProcessEntry(65535, U64_MAX, 2**40, m.AGE_UNKNOWN, "rejoining", 2**40, MOST_EPISODES, 2**40, standing)
     decision = m.EnvArgsUpdate(U64_MAX, '{"a": "' + "x" * (m.ARGUMENTS_MAX_BYTES - 9) + '"}')
     assert encode(
         m.Heartbeat(
@@ -182,7 +183,7 @@ def test_a_message_that_is_too_long_is_not_sent() -> None:
                 node="x",
                 rank=0,
                 incarnation=1,
-                config_fingerprint={str(i): "v" * 256 for i in range(64)},
+                config_fingerprint={str(i): "ü" * 256 for i in range(64)},
                 reported_state=REPORTED_STATE,
             )
         )

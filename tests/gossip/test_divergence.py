@@ -11,7 +11,8 @@ from tests.sim.cluster import VirtualCluster
 from zpala.gossip.messages import TrainingStateData
 from zpala.gossip.phases import Phase
 from zpala.gossip.settings import DRAIN_S, GossipSettings
-from zpala.gossip.snapshots import MAX_DISTANCE
+
+FAR = 1.0  # a relative distance at which two models are unrelated
 
 
 def distance(a: Any, b: Any) -> float:
@@ -31,13 +32,13 @@ def apart(seed: int, *, size: int = 4, **options: Any) -> VirtualCluster:
     for node in cluster.nodes:
         node.learner.drift = 0.3
     left, right = cluster.nodes[0].learner, cluster.nodes[-1].learner
-    assert cluster.run(300.0, lambda: distance(left.vector, right.vector) > 1.2 * MAX_DISTANCE), f"seed {seed}"
+    assert cluster.run(300.0, lambda: distance(left.vector, right.vector) > 1.2 * FAR), f"seed {seed}"
     for node in cluster.nodes:
         node.learner.drift = 0.003
     cluster.run(6.0)  # the halves are close in themselves again, and dead to each other
     assert (
         min(distance(a.learner.vector, b.learner.vector) for a in cluster.nodes[:half] for b in cluster.nodes[half:])
-        > MAX_DISTANCE
+        > FAR
     )
     assert distance(cluster.nodes[0].learner.vector, cluster.nodes[half - 1].learner.vector) < 0.1
     return cluster
@@ -122,20 +123,6 @@ def test_a_node_that_is_far_from_most_others_loads_one_of_their_states_though_it
     assert cluster.nodes[0].learner.vector[0] > 0
 
 
-def test_of_equal_versions_the_higher_rank_yields() -> None:
-    cluster = VirtualCluster(2, 3, periods=1e6)
-    assert cluster.run(20.0, cluster.all_started)
-    cluster.run(1.0)
-    cluster.nodes[0].learner.vector[:-1] *= -1.0
-    for node in cluster.nodes:
-        node.learner.version += 1
-        node.learner.apply_and_publish(waiting=False)
-    cluster.run(5.0)
-    assert [node.protocol.metrics()["rejoins"] for node in cluster.nodes] == [0, 1]
-    assert cluster.distance() < 1e-6
-    assert cluster.nodes[0].learner.vector[0] < 0
-
-
 def test_a_node_that_diverges_soon_after_the_start_does_not_get_the_first_state_again() -> None:
     cluster = VirtualCluster(2, 1, periods=[0.01, 0.02])
     ahead, behind = (node.learner for node in cluster.nodes)
@@ -205,7 +192,7 @@ def test_a_peer_that_dies_while_it_gives_its_state_leaves_the_node_with_its_own(
     assert node.learner.state == "learning"
 
 
-def test_damaged_parts_are_never_installed_and_not_requested_after_three() -> None:
+def test_damaged_parts_are_never_installed_and_the_transfer_starts_anew_after_three() -> None:
     cluster = two_apart(6)
     damaged = 0
 
@@ -220,7 +207,7 @@ def test_damaged_parts_are_never_installed_and_not_requested_after_three() -> No
     node = cluster.nodes[1]
     assert cluster.run(20.0, lambda: any("keeping this node's own" in log.text for log in node.logs))
     assert damaged == 3
-    assert node.protocol.phase == Phase.RUNNING
+    assert node.learner.vector[0] < 0
     assert cluster.run(20.0, lambda: cluster.distance() < 0.05)  # the next time it works
     assert node.protocol.metrics()["rejoins"] == 2
     assert node.protocol.metrics()["adoption_rejected"] == 3

@@ -265,7 +265,6 @@ def flip(content: Any) -> None:
     [
         pytest.param(flip, "rejected_checksum", marks=pytest.mark.slow),
         (lambda content: content.fill(np.nan), "rejected_nonfinite"),
-        pytest.param(lambda content: content.__imul__(1000.0), "rejected_norm", marks=pytest.mark.slow),
     ],
 )
 def test_bad_parameters_are_rejected_change_no_node_and_are_logged(harm: Callable[[Any], None], counter: str) -> None:
@@ -305,14 +304,13 @@ def checked(compare: Any) -> Any:
     return lambda own, payload, told, out: compare(own, payload, checksum(np.frombuffer(payload, np.float32)), out)
 
 
-def test_a_node_whose_own_parameters_are_not_finite_changes_no_other() -> None:
+def test_a_node_whose_own_parameters_are_not_finite_changes_no_other_and_is_repaired() -> None:
     cluster = started(VirtualCluster(3, 5, periods=0.05, drift=0.001))
     cluster.run(2.0)
     cluster.nodes[0].learner.vector[2] = np.nan
     cluster.run(5.0)
-    assert cluster.nodes[0].protocol.metrics()["own_nonfinite"] > 0
-    assert all(np.isfinite(node.learner.vector).all() for node in cluster.nodes[1:])
-    assert sum("not finite" in log.text for log in cluster.nodes[0].logs) == 1
+    assert [node.protocol._node.standing.verdict.repairs for node in cluster.nodes] == [1, 0, 0]
+    assert all(np.isfinite(node.learner.vector).all() for node in cluster.nodes)
 
 
 def test_an_offer_that_arrives_twice_is_one_exchange() -> None:

@@ -19,7 +19,6 @@ from zpala.gossip.snapshots import (
     Vector,
     checksum,
     delta_into,
-    refusal,
     relative_distance,
     square_norm,
 )
@@ -138,27 +137,6 @@ def test_relative_distance(own: list[float], peer: list[float], distance: float)
 )
 def test_nothing_finite_no_distance(squares: tuple[float, float, float]) -> None:
     assert relative_distance(*squares) == math.inf
-    assert refusal(*squares[:2], math.inf) == "nonfinite"
-
-
-@pytest.mark.parametrize(
-    ("own_norm", "peer_norm", "distance", "verdict"),
-    [
-        (1.0, 1.0, 0.1, None),
-        (1.0, 10.0, 0.95, None),
-        (1.0, 10.01, 9.5, "norm"),
-        (1.0, 0.01, 0.99, "norm"),
-        (0.01, 1.0, 0.99, "norm"),
-        (1.0, 1.0, 1.0, None),
-        (1.0, 1.0, 1.001, "diverged"),
-        (1.0, 1.0, 2.0, "diverged"),
-        (0.0, 0.0, 0.0, None),
-        (0.0, 1.0, 1.0, "norm"),
-        (1.0, 0.0, 1.0, "norm"),
-    ],
-)
-def test_refusal(own_norm: float, peer_norm: float, distance: float, verdict: str | None) -> None:
-    assert refusal(own_norm**2, peer_norm**2, distance) == verdict
 
 
 @pytest.mark.slow

@@ -128,6 +128,16 @@ def test_the_target_is_reached_when_the_games_of_the_cluster_have_reached_it() -
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
 
 
+@pytest.mark.parametrize("size", [2, 3])
+def test_the_returns_of_one_node_do_not_reach_the_target(size: int) -> None:
+    cluster = VirtualCluster(size, 5, periods=0.2, target_return=475.0)
+    for node in cluster.nodes:
+        node.return_mean = 1500.0 if node.rank == 1 else 300.0
+    cluster.run(3.0)
+    assert all(node.learner.view and node.learner.view.return_mean > 475.0 for node in cluster.nodes)
+    assert {node.protocol._node.finish_reason for node in cluster.nodes} == {""}
+
+
 def test_no_target_is_reached_while_many_episodes_of_the_cluster_crash() -> None:
     cluster = VirtualCluster(2, 5, periods=0.05, target_return=0.0)
     cluster.nodes[1].crashes = 30
@@ -142,15 +152,15 @@ def test_no_target_is_reached_while_many_episodes_of_the_cluster_crash() -> None
 
 def test_targets_are_means_of_the_episodes_of_all_nodes_that_have_the_metric() -> None:
     cluster = VirtualCluster(3, 5, periods=0.05, target_return=475.0, targets=[0.1, 2.0])
-    for node, success in zip(cluster.nodes, ((0.0, 30), (0.4, 10), (0.0, 0)), strict=True):  # a mean of 0.1
+    for node, success in zip(cluster.nodes, ((0.09375, 30), (0.125, 10), (0.0, 0)), strict=True):  # a mean above 0.1
         node.return_mean, node.metrics = 500.0, (MetricMean(*success), MetricMean())
     assert cluster.run(20.0, cluster.all_started)
     cluster.run(3.0)
     assert {node.learner.state for node in cluster.nodes} == {"learning"}, "no episode has the second metric"
-    cluster.nodes[1].metrics = (MetricMean(0.3, 10), MetricMean(2.0, 1))
+    cluster.nodes[1].metrics = (MetricMean(0.1, 10), MetricMean(2.0, 1))
     cluster.run(3.0)
-    assert {node.learner.state for node in cluster.nodes} == {"learning"}, "0.075 < 0.1"
-    cluster.nodes[1].metrics = (MetricMean(0.4, 10), MetricMean(2.0, 1))
+    assert {node.learner.state for node in cluster.nodes} == {"learning"}, "0.095 < 0.1"
+    cluster.nodes[1].metrics = (MetricMean(0.125, 10), MetricMean(2.0, 1))
     drained(cluster, 5.0)
     assert {node.protocol._node.finish_reason for node in cluster.nodes} == {"target"}
 

@@ -24,7 +24,7 @@ from zpala.gossip.events import (
     StartTraining,
     StateCaptured,
 )
-from zpala.gossip.messages import RETURNS, EpisodeMeans, MetricMean, ProcessProgress
+from zpala.gossip.messages import NO_MAGNITUDES, RETURNS, EpisodeMeans, MetricMean, ProcessProgress
 from zpala.gossip.snapshots import Vector
 from zpala.gossip.staleness import StalenessLimit
 
@@ -51,6 +51,7 @@ class Learner:
         self.learns = True  # what it reports in ``ProcessProgress.learns``
         self.position = 0  # number of optimiser steps, which the staleness limit counts
         self.version = 0
+        self.magnitudes = NO_MAGNITUDES  # its measurements since the last snapshot
         self.state = "waiting"  # waiting, learning, stale, finished, drained, hung
         self.view: ClusterView | None = None
         self.finish_reason = ""  # set by the proxy's ``ClusterView`` at the end of the run
@@ -113,7 +114,7 @@ class Learner:
             node.ended(event)
 
     def load_peer_state(self, event: LoadPeerState) -> None:
-        """Copies another node's state, before its first update or after it has diverged."""
+        """Copies another node's state, before its first update or after its own has become outdated or implausible."""
         node = self.node
         if self.state in ("finished", "drained"):
             return
@@ -185,8 +186,13 @@ class Learner:
         episodes = EpisodeMeans(node.return_mean, count, (*of_return, *node.metrics), node.crashes)
         progress = ProcessProgress(self.updates, self.updates * cluster.steps_per_update, episodes, self.learns)
         published = SnapshotPublished(
-            version=self.version, applied_through=self.applied_through, progress=progress, waiting=waiting
+            version=self.version,
+            applied_through=self.applied_through,
+            progress=progress,
+            waiting=waiting,
+            magnitudes=self.magnitudes,
         )
+        self.magnitudes = NO_MAGNITUDES
         node.published(self.vector.copy(), published)
         node.do(node.protocol.on_published(published, buffer, cluster.now))
 

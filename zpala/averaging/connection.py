@@ -23,7 +23,8 @@ from zpala.averaging.transfer_buffers import TransferBufferCopier
 from zpala.averaging.transport_threads import ProcessHooks, TransportThreads
 from zpala.errors import Error, Interrupted, NetworkError
 from zpala.gossip import events
-from zpala.gossip.messages import UNDECIDED, BatchRoundStatus, EnvArgsUpdate, ProcessProgress
+from zpala.gossip.magnitudes import largest
+from zpala.gossip.messages import NO_MAGNITUDES, UNDECIDED, BatchRoundStatus, EnvArgsUpdate, Magnitudes, ProcessProgress
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions
 from zpala.gossip.staleness import StalenessLimit
@@ -74,6 +75,9 @@ class GossipConnection:
         self.drained: str | None = None  # why the node has left the run
 
         self._buffers = TransferBufferCopier(model)
+        self._magnitudes = NO_MAGNITUDES  # the largest measurements since the last snapshot
+        if history.version:
+            history = replace(history, magnitudes=self._buffers.measure())
         run_id = (time.time_ns() // 10**9).to_bytes(4) + secrets.token_bytes(4)
         self.protocol = Protocol(
             NodeIdentity(claim.rank, incarnation=claim.incarnation, run_id=run_id),
@@ -148,9 +152,10 @@ class GossipConnection:
         """
         self.applied.clear()
         self._receive()
-        self._apply()
+        self._load_and_add()
         if not hold_back:
             self._publish(progress)
+        self._capture()
         while (until := self._check_staleness()) is not None and not self._is_over():
             self._publish(progress, urgent=True)
             self._receive(min(max(until - time.monotonic(), 0.0), WAIT_SLICE_S))
@@ -165,8 +170,9 @@ class GossipConnection:
         """
         self.applied.clear()
         self._receive(wait_s)
-        self._apply()
+        self._load_and_add()
         self._publish(progress)
+        self._capture()
 
     def drain(self, reason: str, progress: ProcessProgress, limit_s: float) -> None:
         """Runs the final averaging: ends the run for ``reason``, and averages until the neighbours' models are close.
@@ -249,6 +255,10 @@ class GossipConnection:
             self.view_before_leave = None
         self.optimizer_steps = optimizer_steps
         self._buffers.updated()
+
+    def measured(self, magnitudes: Magnitudes) -> None:
+        """Records measurements that the next snapshot carries to the proxy, which compares them with the peers'."""
+        self._magnitudes = largest(self._magnitudes, magnitudes)
 
     def _count_step(self) -> None:
         self._position += 1
@@ -335,6 +345,10 @@ class GossipConnection:
 
     def _apply(self) -> None:
         """Loads any peer's training state, adds the averaging deltas, and serves any request for this node's state."""
+        self._load_and_add()
+        self._capture()
+
+    def _load_and_add(self) -> None:
         if (peer_state := self._buffers.load_peer_state()) is not None:
             if self._started:
                 self.version = max(self.version, peer_state.version)
@@ -342,13 +356,14 @@ class GossipConnection:
                 self.version = peer_state.version
             self.optimizer_steps = peer_state.optimizer_steps
             self.state_loads += 1
-            # A slow node may load a state after every update. The proxy itself logs a state transfer after a
-            # divergence.
+            if self.view.verdict.is_faulty:  # These measurements must not count against this node twice.
+                self._magnitudes = NO_MAGNITUDES
+            # A slow node may load a state after every update. The proxy itself logs the reasons for other
+            # transfers.
             level = logging.DEBUG if self._started else logging.INFO
             _log.log(level, "received parameters of version %d from a peer", peer_state.version)
             self.proxy.call(self.protocol.on_state_loaded)
         self._add_deltas()
-        self._capture()
 
     def _add_deltas(self) -> None:
         for delta in self._buffers.add_deltas():
@@ -370,6 +385,11 @@ class GossipConnection:
         buffer = self._buffers.snapshot(urgent=urgent, alone=not self.view.live)
         if buffer is not None:
             published = events.SnapshotPublished(
-                version=self.version, applied_through=self._buffers.applied_through, progress=progress, waiting=urgent
+                version=self.version,
+                applied_through=self._buffers.applied_through,
+                progress=progress,
+                waiting=urgent,
+                magnitudes=self._magnitudes,
             )
+            self._magnitudes = NO_MAGNITUDES
             self.proxy.call(self.protocol.on_published, published, buffer)

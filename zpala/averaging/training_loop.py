@@ -27,7 +27,8 @@ from zpala.averaging.transport_threads import ProcessHooks
 from zpala.errors import ConfigError, Error
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import Host, HostList
-from zpala.gossip.messages import ProcessProgress
+from zpala.gossip.magnitudes import bounded
+from zpala.gossip.messages import Magnitudes, ProcessProgress
 from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.gossip.settings import GossipSettings
@@ -161,6 +162,7 @@ class Gossip:
         if not all(isinstance(candidate, Optimizer) for candidate in optimizers):
             raise TypeError("optimizer must be a torch.optim.Optimizer, or a list of them")
         self._model = FlatModel(model)
+        self._optimizers = optimizers
         self._updates = 0
         self._stepping = threading.Lock()
         with _named_as_arguments():
@@ -219,7 +221,7 @@ class Gossip:
         only for peers whose heartbeats have reported ten steps.
 
         Raises:
-            Error: The peers have rejected this process.
+            Error: The peers have rejected this process, or have outvoted it three times in a row.
             RuntimeError: ``close()`` was called before, or a parameter was added, removed or
                 unfrozen, or has changed its shape, dtype or device.
         """
@@ -231,6 +233,7 @@ class Gossip:
             self._model.follow()
             self._updates += 1
             connection.updated()
+            connection.measured(Magnitudes(learning_rate=_largest_learning_rate(self._optimizers)))
             progress = ProcessProgress(updates=self._updates, env_steps=self._updates)
             hold_back = check is not None and check.count_step(connection.version)
             connection.sync(progress, hold_back=hold_back)
@@ -302,6 +305,12 @@ def rank(
             _, claim = _claim_line(peers, name, key, insecure)
         _pending_claims[peers_key] = claim
     return _claimed_hosts[peers_key].rank
+
+
+def _largest_learning_rate(optimizers: Iterable[Optimizer]) -> float:
+    """Returns the largest rate that is a number, or 0. Reading a tensor would make the process wait for its GPU."""
+    rates = [group.get("lr") for optimizer in optimizers for group in optimizer.param_groups]
+    return bounded(max([0.0, *(float(rate) for rate in rates if isinstance(rate, int | float))]))
 
 
 def _peers_key(peers: str | Path) -> str:

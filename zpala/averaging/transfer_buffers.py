@@ -15,6 +15,8 @@ from torch import Tensor
 
 from zpala.averaging.model_interface import AveragedModel
 from zpala.gossip.events import ApplyAveragingDelta, LoadPeerState
+from zpala.gossip.magnitudes import ModelMeter
+from zpala.gossip.messages import Magnitudes
 from zpala.gossip.protocol_arguments import BUFFERS_MIN, TransferBuffers
 
 PUBLISH_SHARE = 0.05  # largest fraction of the learner's time that copying snapshots may take
@@ -52,6 +54,12 @@ class TransferBufferCopier:
             model.extra_bytes_max,
         )
 
+    @torch.no_grad()
+    def measure(self) -> Magnitudes:
+        """Returns the sizes of the model. It uses a transfer buffer, so call it before the proxy starts."""
+        self._model.copy_parameters(self._buffers[0])
+        return ModelMeter(self._model.schema).sizes(self.memory.buffers[0])
+
     def _lendable(self, size: int) -> Tensor:
         # Dtype and device are explicit, because a training loop may change PyTorch's defaults.
         is_pinned = self._model.device.type == "cuda"
@@ -69,6 +77,7 @@ class TransferBufferCopier:
         # The buffer of a delta becomes free only when a snapshot contains the delta, so such a
         # snapshot doesn't wait.
         due = urgent or self.applied_through > self._published_through or now - self._published_at >= interval_s
+        due |= self.wanted_state_id is not None  # The proxy judges the snapshot before it serves the state.
         buffer = self.lent_buffer
         if buffer is None or not self.changed or not due:
             return None

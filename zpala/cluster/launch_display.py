@@ -105,6 +105,7 @@ class NodeRow:
     reason: EndReason | None = None
     is_fetched: bool = True
     is_apart: bool = False
+    evidence: str = ""  # see ``ProcessStatus``
 
     @property
     def has_ended(self) -> bool:
@@ -117,6 +118,7 @@ class NodeRow:
     def end(self, facts: ProcessStatus | None) -> None:
         """Reads why the node ended from its run.json (``facts``), and replaces its latest SPS with its mean SPS."""
         self.reason = facts.reason if facts and self.has_ended else None
+        self.evidence = printable(facts.evidence) if facts and self.has_ended else ""
         if self.has_ended:  # Its last count of peers depends on the order in which the nodes have ended.
             self.row.pop("gossip/live", None)
         if self.reason is not None and self.row.get("time_s", 0) > 0:
@@ -422,6 +424,7 @@ class RunProgressDisplay:
         self._console.print(Group(*self._seeds_table, "", self._table(len(self.nodes)), ""))
         result = self._result_text(status, stopped_by)
         self.tell(f"{result} after {self._elapsed()} and {self._env_steps():,} env_steps")
+        self.tell(*(node.evidence for node in self.nodes.values()))
         best: list[str] = []
         with suppress(LookupError, TypeError, ValueError, ArithmeticError, AttributeError):
             best = describe_best(self._run, self._config.run, self._command)  # The fetched files are untrusted.

@@ -392,7 +392,7 @@ def exit_status(observed: ObservedState) -> int:
     """Returns the exit status of the node that failed first, or 0.
 
     A node that was killed or never started doesn't count as failed if another node has finished the run, unless this
-    command has killed it.
+    command has killed it. Neither does a node that the others have outvoted.
     """
     is_done = is_finished(observed)
     is_stopped = any(node.last.state is DisplayState.STOPPED for node in observed.nodes)
@@ -406,6 +406,8 @@ def exit_status(observed: ObservedState) -> int:
         elif last.was_killed and not node.dismissed:
             if not (is_done or is_stopped) or node.signal == signal.SIGKILL:
                 return KILLED
+        elif last.exit_code == ExitCode.OUTVOTED and (is_done or is_stopped):
+            continue
         elif last.exit_code and not node.dismissed:
             return last.exit_code
     if is_done:

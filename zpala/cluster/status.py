@@ -31,6 +31,7 @@ from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.membership import WARM_UPDATES, Liveness
 from zpala.gossip.messages import PeerStatusEntry, Status
 from zpala.gossip.phases import LEARNING
+from zpala.gossip.plausibility import describe
 from zpala.runs.directory import UNFETCHED, LaunchMethod, node_path, read_facts
 from zpala.runs.log_tailing import last_row
 from zpala.runs.metrics_log import format_number, format_training_return, returns_of, summarise, training_return
@@ -176,6 +177,7 @@ def compared(hosts: Sequence[Host], observed_statuses: Sequence[ObservedNodeStat
     names = statuses[0].config_fingerprint if statuses else {}
     usual = {name: mode(status.config_fingerprint.get(name, "") for status in statuses) for name in names}
     starting = {status.rank for status in statuses if not _is_warm(status)}
+    verdicts = {rank: verdict for status in statuses for rank, verdict in status.verdicts}
     reports = []
     for host, observed_status in zip(hosts, observed_statuses, strict=True):
         advice = advice_of(observed_status)
@@ -183,6 +185,10 @@ def compared(hosts: Sequence[Host], observed_statuses: Sequence[ObservedNodeStat
             advice = _other_node(host, observed_status.status) or _misfit(
                 observed_status.status, run_id, usual, starting
             )
+        # The peers still know why a node that no longer answers has left.
+        verdict = verdicts.get(host.rank)
+        if verdict is not None and not (advice and verdict.is_trusted):
+            advice = describe("it", verdict)
         reports.append(NodeReport(host, observed_status, printable(advice)))
     return reports
 

@@ -21,11 +21,11 @@ from zpala.gossip import messages as m
 from zpala.gossip.messages import TEXT_MAX_BYTES
 
 MAGIC = b"ZPA1"
-VERSION = 15  # Increase it when a message or a field is added, removed or changed.
+VERSION = 16  # Increase it when a message or a field is added, removed or changed.
 HEADER_BYTES = len(MAGIC) + 2
 # The largest "up" frame, in bytes. The ROUTER's maxmsgsize is 33 bytes more, which CURVE adds.
-UP_MAX = 16_384
-DOWN_HEADER_MAX = 16_384  # The largest "down" header in bytes, without the payload frame.
+UP_MAX = 24_576
+DOWN_HEADER_MAX = 24_576  # The largest "down" header in bytes, without the payload frame.
 
 # These tables map the type number in a frame to the class of the message.
 _UP_TYPES: dict[int, type] = dict(enumerate(get_args(m.UpMessage), start=1))

@@ -16,6 +16,9 @@ CRASHED_MAX = 0.1
 # A node's fraction of the episodes is at most this multiple of its fraction of the env_steps. The
 # margin keeps the shares of equally fast nodes equal, although their measured speeds vary.
 SPEED_MARGIN = 2.0
+# The best node's mean counts at most as the target or the second best mean, whichever is higher, plus this fraction
+# of it. So one node with wrong values can't end the run, even if ``plausibility`` doesn't outvote it.
+BEST_MARGIN = 0.25
 
 
 class ClusterEpisodeMeans:
@@ -44,13 +47,15 @@ class ClusterEpisodeMeans:
         crashes = sum(node.crashes * count / node.return_count for node, count in self._counted)
         return crashes / max(self.count, 1)
 
-    def metric_mean(self, index: int) -> float | None:
-        """Returns the mean of the metric of ``StopConditions.targets[index]``; None if no episode has it."""
-        total = 0.0
-        episodes = 0.0
-        for node, count in self._counted:
-            if index < len(node.metrics):
-                weight = node.metrics[index].episodes * count / node.return_count
-                total += weight * node.metrics[index].mean
-                episodes += weight
-        return total / episodes if episodes else None
+    def metric_mean(self, index: int, target: float) -> float | None:
+        """Returns the mean to compare with ``target``, ``StopConditions.targets[index]``; None if no episode has it."""
+        weighted = sorted(
+            (node.metrics[index].mean, node.metrics[index].episodes * count / node.return_count)
+            for node, count in self._counted
+            if index < len(node.metrics) and node.metrics[index].episodes
+        )
+        if not weighted:
+            return None
+        reference = max([target, *(mean for mean, _ in weighted[:-1])])
+        limit = reference + BEST_MARGIN * abs(reference)
+        return sum(min(mean, limit) * weight for mean, weight in weighted) / sum(weight for _, weight in weighted)

@@ -27,14 +27,18 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from zpala.gossip.messages import (
+    NO_MAGNITUDES,
+    NO_STANDING,
     RETURNS,
     UNDECIDED,
     BatchRoundStatus,
     DownMessage,
     EnvArgsUpdate,
     ExperienceLogId,
+    Magnitudes,
     ProcessProgress,
     UpMessage,
+    Verdict,
 )
 
 LogLevel = Literal["debug", "info", "warning", "error"]
@@ -101,7 +105,7 @@ class ClusterView:
     """The state of the cluster, as the protocol reports it to the learner.
 
     The learner gets a new one at every heartbeat, and when ``eligible``, ``neighbours_live``, ``joining``,
-    ``rounds``, ``leading`` or ``finish_reason`` changes.
+    ``rounds``, ``leading``, ``verdict`` or ``finish_reason`` changes.
     """
 
     eligible: tuple[int, ...] = ()  # the ranks that the learner may wait for; see ``staleness``
@@ -123,6 +127,10 @@ class ClusterView:
     exchanges: int = 0
     unconfirmed: int = 0  # the number of aborted exchanges in which only the peer may have applied its delta
     rejected: int = 0  # the number of invalid snapshots and log chunks that peers have sent
+    outdated: int = 0  # the number of exchanges that were refused because one side had to copy the other's state
+    suspicions: int = 0  # the number of times that this node has stopped averaging because it was unlike the others
+    verdict: Verdict = NO_STANDING.verdict  # the verdict on this node; see ``plausibility``
+    verdicts: tuple[tuple[int, Verdict], ...] = ()  # the ranks that are or were unlike the others, including this one
     distance: float = 0.0  # the relative distance between the snapshots of the last exchange
     exchange_p50_s: float = 0.0
     bytes_sent: int = 0  # the bytes of snapshots, states and transitions, without headers
@@ -208,6 +216,7 @@ class SnapshotPublished:
     applied_through: int  # the sequence number of the last delta in the snapshot
     progress: ProcessProgress
     waiting: bool = False  # A waiting learner may have made no update since its last snapshot.
+    magnitudes: Magnitudes = NO_MAGNITUDES  # the learner's own measurements since its last snapshot
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

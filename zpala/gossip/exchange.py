@@ -28,17 +28,21 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from zpala.gossip.events import ApplyAveragingDelta, PayloadRef
+from zpala.gossip.magnitudes import bounded
 from zpala.gossip.membership import LocalNodeState, Member
-from zpala.gossip.messages import ExchangeData, ExchangeDone, ExchangeId, ExchangeOffer
+from zpala.gossip.messages import MAGNITUDE_MAX, ExchangeData, ExchangeDone, ExchangeId, ExchangeOffer, Magnitudes
 from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.phases import ENDED, EXITING
+from zpala.gossip.plausibility import ExchangeSide, Plausibility, UsualDistance, outdated_side
 from zpala.gossip.snapshots import BufferPool, ShadowParameters, Snapshot, SnapshotComparator
 
 DURATIONS_KEPT = 64  # The number of recent exchanges whose durations are kept.
 FIRST_DURATION_S = 0.01  # The assumed median duration before the first exchange.
-# Two of the reasons why an exchange can end.
+# Some of the reasons why an exchange can end.
 TIMEOUT = "timeout"
 CONNECTION = "connection"
+SENDER_OUTDATED = "sender_outdated"  # The side that has sent DONE must copy the other side's state.
+RECEIVER_OUTDATED = "receiver_outdated"
 
 
 class ExchangeState(Enum):
@@ -73,17 +77,25 @@ class ExchangeCoordinator:
     """Averages this node's parameters with those of peers, in one exchange at a time."""
 
     def __init__(
-        self, node: LocalNodeState, schema: ParameterLayout, pool: BufferPool, shadow: ShadowParameters
+        self,
+        node: LocalNodeState,
+        schema: ParameterLayout,
+        pool: BufferPool,
+        shadow: ShadowParameters,
+        plausibility: Plausibility,
     ) -> None:
         self.current: Exchange | None = None
         # ``PartnerSelector`` sets this callback. It is called for every ended exchange, after the buffers are released.
         self.ended: Callable[[Exchange, float], None] = lambda exchange, now: None
         self.last_distance = 0.0
+        self.usual_distance = UsualDistance()
         self.has_timed_out = False  # whether an exchange has timed out since the last successful one
         self.median_s = FIRST_DURATION_S  # the median duration of recent successful exchanges
         self._node = node
         self._counters = node.counters
+        self._plausibility = plausibility
         self._nbytes = schema.nbytes
+        self._trainable = max(1, schema.numel - schema.trainable_from)
         self._pool = pool
         self._shadow = shadow
         self._timeout_s = node.settings.exchange_timeout_s
@@ -171,6 +183,12 @@ class ExchangeCoordinator:
             self._abort(exchange, "buffers", now)
             return None
         snapshot = exchange.snapshot = self._snapshots.freeze()
+        # Published snapshots are only sampled, but this norm covers every element.
+        size = bounded(math.sqrt(snapshot.square_norm / self._trainable)) if snapshot.finite else MAGNITUDE_MAX
+        self._plausibility.observe(Magnitudes(parameters=size), now)
+        if not self._node.standing.verdict.is_trusted:
+            self._abort(exchange, "not_running", now)
+            return None
         if snapshot.finite:
             return snapshot
         self._counters["own_nonfinite"] += 1
@@ -205,6 +223,9 @@ class ExchangeCoordinator:
         if problem is not None:
             self._counters[f"rejected_{problem}"] += 1
             self._abort(exchange, problem, now)
+        elif reason := self._find_outdated(exchange, snapshot, message):
+            self.usual_distance.refused = exchange.distance
+            self._abort(exchange, reason, now)
         elif exchange.state is ExchangeState.OFFERED:
             exchange.state = ExchangeState.SENT
             exchange.deadline = now + 2 * self._timeout_s
@@ -215,6 +236,23 @@ class ExchangeCoordinator:
         else:
             self._send_done(member, exchange.xid, "")
             self._add(exchange, now)
+
+    def _find_outdated(self, exchange: Exchange, snapshot: Snapshot, message: ExchangeData) -> str | None:
+        """Returns which side must copy the other's state instead of averaging, as the reason for DONE, or None."""
+        node = self._node
+        peer = exchange.peer
+        new_updates = peer_updates = 0  # With shared transitions, ``can_average`` has compared the versions.
+        if not node.shares_steps:
+            has_met = peer.mixed_version >= 0
+            new_updates = snapshot.version - (peer.own_mixed_version if has_met else node.first_version)
+            peer_updates = message.version - (peer.mixed_version if has_met else node.first_version)
+        usual = self.usual_distance
+        own_side = ExchangeSide(node.rank, snapshot.version, new_updates, usual.value, usual.jump)
+        peer_side = ExchangeSide(peer.rank, message.version, peer_updates, message.usual_distance, message.jump)
+        outdated = outdated_side(exchange.distance, own_side, peer_side)
+        if outdated is None:
+            return None
+        return SENDER_OUTDATED if outdated is own_side else RECEIVER_OUTDATED
 
     def on_done(self, member: Member, message: ExchangeDone, now: float) -> None:
         exchange = self._find(member, message.xid)
@@ -274,6 +312,7 @@ class ExchangeCoordinator:
         self.has_timed_out = False
         self._counters["applied"] += 1
         self.last_distance = exchange.distance
+        self.usual_distance.averaged(exchange.distance)
         self._durations.append(now - exchange.started_at)
         self.median_s = statistics.median_high(self._durations)
         self._node.out.learner(
@@ -306,7 +345,12 @@ class ExchangeCoordinator:
     def _send_data(self, exchange: Exchange, snapshot: Snapshot) -> None:
         """Sends the peer this node's parameter snapshot, whose buffer stays in use until ``Protocol.on_sent``."""
         data = ExchangeData(
-            session=exchange.peer.session_in, xid=exchange.xid, version=snapshot.version, checksum=snapshot.checksum
+            session=exchange.peer.session_in,
+            xid=exchange.xid,
+            version=snapshot.version,
+            checksum=snapshot.checksum,
+            usual_distance=self.usual_distance.value,
+            jump=self.usual_distance.jump,
         )
         if self._node.answer(exchange.peer, data, PayloadRef("buffer", snapshot.buffer)):
             self._pool.share(snapshot.buffer)

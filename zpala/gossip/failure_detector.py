@@ -98,7 +98,9 @@ class FailureDetector:
         process = self.newest(entry.rank, entry.incarnation)
         heard_at = now - entry.age * AGE_UNIT_S
         if entry.incarnation == process.entry.incarnation and heard_at >= process.heard_at:
-            process.entry = process.entry._replace(phase=entry.phase, version=entry.version, episodes=entry.episodes)
+            process.entry = process.entry._replace(
+                phase=entry.phase, version=entry.version, episodes=entry.episodes, standing=entry.standing
+            )
             process.heard_at = heard_at
             process.silent_since = max(process.silent_since, heard_at)
 

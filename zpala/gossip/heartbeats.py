@@ -34,13 +34,16 @@ from zpala.gossip.messages import (
     AGE_UNKNOWN,
     COUNT_MAX,
     ENTRIES_SENT_MAX,
+    NO_STANDING,
     UNDECIDED,
     BatchRoundStatus,
     EnvArgsUpdate,
     Heartbeat,
     ProcessEntry,
+    Verdict,
 )
 from zpala.gossip.phases import ACTIVE, COMMITTED, COPYING, EXITING, TRANSITIONS, Phase
+from zpala.gossip.plausibility import Plausibility
 
 # The largest count of one rank. The sum over 2**16 ranks still fits into 64 bits.
 ENV_STEPS_MAX = 2**46
@@ -191,6 +194,7 @@ class ProcessTable:
             phase=node.phase,
             version=node.version if node.phase is Phase.WAITING else 0,
             episodes=node.progress.episodes,
+            standing=node.standing,
         )
         return own_entry, *(self._entry(rank, now) for rank in reported)
 
@@ -235,9 +239,15 @@ class ProcessTable:
         return tuple(rank for rank, refused_at in refusals if self._heard_at(rank) <= refused_at)
 
     def episodes(self, now: float) -> ClusterEpisodeMeans:
-        """Returns the means over the last episodes of all live nodes that are training or have finished training."""
-        means = [entry.episodes for entry in self.detector.live(self._node.in_run(), now) if entry.phase in ACTIVE]
-        return ClusterEpisodeMeans([self._node.progress.episodes, *means])
+        """Returns the means over the last episodes of all live nodes that are training or have finished training.
+
+        Nodes that are suspected or have recently been outvoted don't count, unless there are no others.
+        """
+        node = self._node
+        entries = [entry for entry in self.detector.live(node.in_run(), now) if entry.phase in ACTIVE]
+        nodes = [(node.progress.episodes, node.standing), *((entry.episodes, entry.standing) for entry in entries)]
+        plausible = [means for means, standing in nodes if not standing.verdict.is_excluded]
+        return ClusterEpisodeMeans(plausible or [means for means, _ in nodes])
 
     def all_have_episodes(self, now: float) -> bool:
         """Returns whether every live node, even one about to join, has reported an episode."""
@@ -283,19 +293,26 @@ class _Urgent(NamedTuple):
     joining: int = 0
     rounds: tuple[tuple[int, BatchRoundStatus], ...] = ()
     leading: int = -1
+    verdict: Verdict = NO_STANDING.verdict
 
 
 class Heartbeats:
     """Sends heartbeats to the connected peers, and the cluster's state to the learner."""
 
     def __init__(
-        self, node: LocalNodeState, known: ProcessTable, exchanges: ExchangeCoordinator, logs: ExperienceReplicator
+        self,
+        node: LocalNodeState,
+        known: ProcessTable,
+        exchanges: ExchangeCoordinator,
+        logs: ExperienceReplicator,
+        plausibility: Plausibility,
     ) -> None:
         self.due_at = math.inf
         self._sent_urgent = _Urgent()
         self.announced: tuple[object, ...] = ()  # the ``LocalNodeState.announcement`` of the last heartbeat
         self._trained_until = -math.inf  # the time of the last heartbeat before the end of the run
         self._logs = logs
+        self._plausibility = plausibility
         self._node = node
         self._known = known
         self._detector = known.detector
@@ -335,7 +352,12 @@ class Heartbeats:
     def _urgent(self, now: float) -> _Urgent:
         node = self._node
         joining = [member for member in node.members if member.live and member.reported_state.phase in STARTING]
-        urgent = _Urgent(eligible=node.eligible(now), neighbours_live=len(node.live_or_drained()), joining=len(joining))
+        urgent = _Urgent(
+            eligible=node.eligible(now),
+            neighbours_live=len(node.live_or_drained()),
+            joining=len(joining),
+            verdict=node.standing.verdict,
+        )
         if not (node.shares_steps and node.committed):
             return urgent
         rounds = [(member.rank, own_round) for member in node.reachable(now) if (own_round := node.round_of(member))]
@@ -352,6 +374,7 @@ class Heartbeats:
         live = [entry.rank for entry in self._detector.live(node.in_run(), now) if entry.phase in COMMITTED]
         averaged = [member for member in node.live_or_drained() if node.averaged_with(member, now)]
         episodes = known.episodes(now)
+        self._plausibility.collect_verdicts()
         view = ClusterView(
             **self._sent_urgent._asdict(),
             live=len(live),
@@ -366,6 +389,9 @@ class Heartbeats:
             exchanges=counters["applied"],
             unconfirmed=counters["unconfirmed"],
             rejected=sum(count for name, count in counters.items() if name.startswith("rejected_")),
+            outdated=counters["outdated"],
+            suspicions=counters["suspicions"],
+            verdicts=tuple(sorted(self._plausibility.verdicts.items())),
             distance=self._exchanges.last_distance,
             exchange_p50_s=self._exchanges.median_s,
             round_trip_s=self._logs.round_trip_s or FIRST_ROUND_TRIP_S,

@@ -66,13 +66,13 @@ class PeerProcessState:
     progress_at: float = 0.0  # the time at which the peer last reported a new update or phase
     update_period_s: float = 0.0  # a running mean; 0.0 until it is known
     mixed_version: int = -1  # the peer's highest version in an exchange with this node
+    own_mixed_version: int = -1  # this node's version in the last exchange with the peer
     averaged_at: float = -math.inf  # the time of the last exchange with this node
     averaged_at_update: float = -math.inf  # the number of this node's updates at that time
     unanswered: int = 0  # the number of consecutive offers that the peer has left unanswered
     avoid_until: float = 0.0  # The peer gets no offer before this time.
     stale_backoff_s: float = 0.0  # the back-off after an exchange that brought no newer version
     strikes: int = 0  # the number of consecutive invalid snapshots or log chunks
-    has_diverged: bool = False  # whether the peer's parameters were too distant to average
     has_converged: bool = False  # whether the peer's final parameters are known to be near this node's
     has_drained: bool = False  # whether the peer has left after the final averaging
     # The peer's high-water mark for each log in which it is ahead of this node.
@@ -118,7 +118,12 @@ class Member(PeerProcessState):
 
     @property
     def learns(self) -> bool:
-        return self.reported_state.progress.learns
+        """Whether the peer makes updates, and offers their results for averaging."""
+        return self.reported_state.progress.learns and self.verdict.is_trusted
+
+    @property
+    def verdict(self) -> m.Verdict:
+        return self.reported_state.standing.verdict
 
     @property
     def entry(self) -> m.ProcessEntry:
@@ -131,6 +136,7 @@ class Member(PeerProcessState):
             phase=self.reported_state.phase,
             version=0 if self.run_id else self.reported_state.version,
             episodes=self.reported_state.progress.episodes,
+            standing=self.reported_state.standing,
         )
 
 
@@ -286,8 +292,10 @@ class LocalNodeState:
     since: float = 0.0  # the time at which the phase began
     run_id: bytes = b""  # It is empty in the phase WAITING.
     version: int = 0
+    first_version: int = 0  # the version with which this process began to train
     published_version: int | None = None  # the version of the learner's last snapshot
     progress: m.ProcessProgress = m.NO_PROGRESS
+    standing: m.Standing = m.NO_STANDING  # Only ``plausibility`` changes it.
     finish_reason: str = ""
     learner_waits: bool = False  # whether the learner is at its staleness limit
     has_extra_state: bool = False  # whether a state transfer has extra state besides the vectors
@@ -316,7 +324,7 @@ class LocalNodeState:
 
     @property
     def averages(self) -> bool:
-        return self.active and self.settings.enabled and self.progress.learns
+        return self.active and self.settings.enabled and self.progress.learns and self.standing.verdict.is_trusted
 
     @property
     def round(self) -> m.BatchRoundStatus:
@@ -327,9 +335,9 @@ class LocalNodeState:
         return self.phase in LEARNING and not self.finish_reason
 
     @property
-    def announcement(self) -> tuple[Phase, bytes, str, bool]:
-        """This node's phase, run id, finish reason and whether it learns. A change triggers an immediate heartbeat."""
-        return self.phase, self.run_id, self.finish_reason, self.progress.learns
+    def announcement(self) -> tuple[object, ...]:
+        """The facts about this node whose change triggers an immediate heartbeat."""
+        return self.phase, self.run_id, self.finish_reason, self.progress.learns, self.standing.verdict.state
 
     def fire(self, trigger: PhaseTrigger, now: float) -> bool:
         """Moves this node to the lifecycle phase that ``TRANSITIONS`` lists for ``trigger``; returns False if none."""
@@ -371,6 +379,7 @@ class LocalNodeState:
             version=self.version if self.published_version is None else self.published_version,
             progress=self.progress,
             finish_reason=self.finish_reason,
+            standing=self.standing,
         )
 
     @property
@@ -406,8 +415,15 @@ class LocalNodeState:
         return self.live() + [peer for peer in self.in_run() if peer.has_drained and self.finish_reason]
 
     def has_converged(self) -> bool:
-        """Returns whether all live neighbours have finished training, with parameters close to this node's."""
-        return all(peer.reported_state.phase in ENDED and peer.has_converged for peer in self.live())
+        """Returns whether all live neighbours have finished training, with parameters close to this node's.
+
+        The parameters of a node that may not average don't matter.
+        """
+        is_trusted = self.standing.verdict.is_trusted
+        return all(
+            peer.reported_state.phase in ENDED and (peer.has_converged or not (is_trusted and peer.verdict.is_trusted))
+            for peer in self.live()
+        )
 
     def eligible(self, now: float) -> tuple[int, ...]:
         """Returns the peer ranks that the learner may wait for when it has made too many updates without averaging."""

@@ -93,6 +93,8 @@ Part = Annotated[int, Field(ge=0, lt=16)]  # The index of one vector of a node's
 SlotCount = Annotated[int, Field(ge=0, le=2**20)]  # A number of environments or agents.
 Episodes = Annotated[int, Field(ge=0, le=RETURNS)]
 Finite = Annotated[float, Field(allow_inf_nan=False)]
+MAGNITUDE_MAX = 1e30  # Larger magnitudes, and those that are not finite, are reported as this value.
+Magnitude = Annotated[float, Field(ge=0.0, le=MAGNITUDE_MAX)]
 RunId = Annotated[bytes, Field(max_length=8)]
 Text = Annotated[str, Field(max_length=TEXT_MAX_BYTES), AfterValidator(_check_printable)]
 Word = Annotated[str, Field(max_length=WORD_MAX), AfterValidator(_check_printable)]
@@ -150,6 +152,71 @@ class ProcessProgress(NamedTuple):
 NO_PROGRESS = ProcessProgress()
 
 
+class Magnitudes(NamedTuple):
+    """The sizes by which ``plausibility`` compares a node with the others. A size that is not measured is 0."""
+
+    learning_rate: Magnitude = 0.0  # without the factor for the number of nodes
+    reward: Magnitude = 0.0  # the median of the absolute values of recent non-zero rewards
+    observation: Magnitude = 0.0  # the largest absolute value of an element
+    step: Magnitude = 0.0  # the root mean square of the change that one local update makes to the parameters
+    parameters: Magnitude = 0.0  # the root mean square of the trainable parameters
+    statistics: Magnitude = 0.0  # the root mean square of the running statistics
+
+
+NO_MAGNITUDES = Magnitudes()
+
+
+class VerdictState(StrEnum):
+    """The result of comparing a node with the others. ``plausibility`` describes the states."""
+
+    PLAUSIBLE = "plausible"
+    SUSPECTED = "suspected"
+    DISPUTED = "disputed"
+    OUTVOTED = "outvoted"
+    REPAIRED = "repaired"
+    ENDED = "ended"
+
+    @property
+    def is_repair(self) -> bool:
+        return self in (VerdictState.OUTVOTED, VerdictState.REPAIRED)
+
+
+class Verdict(NamedTuple):
+    """Says whether a process is like the other nodes, and gives the evidence if it is or was not."""
+
+    state: VerdictState = VerdictState.PLAUSIBLE
+    magnitude: Word = ""  # a field of ``Magnitudes``
+    value: Magnitude = 0.0
+    usual: Magnitude = 0.0  # the largest value of the nodes that have voted against it
+    strikes: Count = 0  # the number of repairs since its last healthy spell
+    repairs: Count = 0  # the number of times that it was outvoted, and has copied a peer's state
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether the node may average."""
+        return self.state in (VerdictState.PLAUSIBLE, VerdictState.REPAIRED)
+
+    @property
+    def is_faulty(self) -> bool:
+        """Whether the node's model may be broken, so that it must be neither copied nor saved."""
+        return not self.is_trusted and self.state is not VerdictState.DISPUTED
+
+    @property
+    def is_excluded(self) -> bool:
+        """Whether the node is faulty, or its strikes have not expired. Its episodes then don't count."""
+        return self.is_faulty or self.strikes > 0
+
+
+class Standing(NamedTuple):
+    """The largest magnitudes that a process has shown, and the verdict on it."""
+
+    peaks: Magnitudes = NO_MAGNITUDES
+    verdict: Verdict = Verdict()
+
+
+NO_STANDING = Standing()
+
+
 class ProcessEntry(NamedTuple):
     """The progress and heartbeat age of one rank's newest process: a row of the table that heartbeats relay."""
 
@@ -157,12 +224,13 @@ class ProcessEntry(NamedTuple):
     incarnation: Count
     env_steps: Count
     # The time since the process's last known message, in tenths of a second, rounded up at every hop. ``phase``,
-    # ``version`` and ``episodes`` are from that message.
+    # ``version``, ``episodes`` and ``standing`` are from that message.
     age: Annotated[int, Field(ge=0, le=AGE_UNKNOWN)] = AGE_UNKNOWN
     phase: Word = "waiting"
     version: Count = 0  # the model's version while the process waits for the run to start, else 0
     episodes: EpisodeMeans = NO_EPISODES
     earlier_env_steps: Count = 0  # the total env_steps of the rank's processes with lower incarnations
+    standing: Standing = NO_STANDING
 
     @property
     def total_env_steps(self) -> int:
@@ -232,6 +300,7 @@ class ReportedState:
     version: Count = 0
     progress: ProcessProgress = NO_PROGRESS
     finish_reason: Annotated[Word, AfterValidator(_check_finish_reason)] = ""
+    standing: Standing = NO_STANDING
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -306,6 +375,8 @@ class ExchangeData:
     xid: ExchangeId
     version: Count
     checksum: Count
+    usual_distance: Magnitude = 0.0  # See ``plausibility.ExchangeSide`` for these two fields.
+    jump: Magnitude = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -313,8 +384,8 @@ class ExchangeDone:
     """Ends a parameter exchange between two nodes. The ``reason`` is empty on success.
 
     An offer to average is declined with "busy", "deltas", "buffers", "not_running" or "leaving". An exchange
-    fails with "timeout", "late", "connection", "size", "checksum", "nonfinite", "norm", "diverged"
-    or "version".
+    fails with "timeout", "late", "connection", "size", "checksum", "nonfinite", "version",
+    "sender_outdated" or "receiver_outdated".
     """
 
     session: Count
@@ -426,6 +497,9 @@ class Status:
     peers: Annotated[tuple[PeerStatusEntry, ...], Field(max_length=ENTRIES_SENT_MAX)]
     isolation: Text = ""  # While no exchange succeeds, the node's warning about that, without the leading "this node".
     returns: dict[Word, Finite] = field(default_factory=dict)  # the node's last logged returns, by metric name
+    verdicts: Annotated[
+        tuple[tuple[Rank, Verdict], ...], Field(max_length=ENTRIES_SENT_MAX)
+    ] = ()  # see ``ClusterView``
 
 
 UpMessage = (

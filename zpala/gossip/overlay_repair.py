@@ -16,7 +16,7 @@ from zpala.errors import list_names
 from zpala.gossip.exchange import ExchangeCoordinator
 from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.membership import Liveness, LocalNodeState, Member
-from zpala.gossip.messages import UNNEEDED, Leave
+from zpala.gossip.messages import UNNEEDED, Leave, VerdictState
 from zpala.gossip.phases import EXITING
 from zpala.gossip.session_handshake import SessionHandshakes
 from zpala.gossip.startup import DISCOVER_S
@@ -85,6 +85,8 @@ class OverlayRepair:
     def _counts_as_live(self, member: Member, now: float) -> bool:
         if member.liveness is Liveness.LEFT:  # A peer that leaves at the end of the run needs no substitute.
             return bool(self._node.finish_reason and member.reported_state.finish_reason)
+        if member.verdict.state is VerdictState.DISPUTED and not self._node.finish_reason:
+            return False  # It may never average again, so it must not separate the other nodes.
         if member.live and member.established:
             return True
         return member.is_connecting(now) and (member.live or member.is_expected)

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import math
 
-from zpala.gossip.exchange import CONNECTION, TIMEOUT, Exchange, ExchangeCoordinator
+from zpala.gossip.exchange import CONNECTION, RECEIVER_OUTDATED, SENDER_OUTDATED, TIMEOUT, Exchange, ExchangeCoordinator
 from zpala.gossip.membership import LocalNodeState, Member
-from zpala.gossip.phases import ACTIVE, ENDED
+from zpala.gossip.phases import ENDED
+from zpala.gossip.plausibility import Plausibility
 from zpala.gossip.startup import Startup
 
 BURST_S = 1.0  # The rate limit is a token bucket, which saves unused CPU budget for at most this time.
@@ -21,7 +22,7 @@ STALE_BACKOFF_MAX_S = 0.05
 # The back-off of offers to a peer that doesn't answer in time. It doubles up to the maximum.
 AVOID_S = 1.0
 AVOID_MAX_S = 30.0
-BAD_DATA = frozenset({"size", "checksum", "nonfinite", "norm"})
+BAD_DATA = frozenset({"size", "checksum", "nonfinite"})
 
 
 class OfferRateLimit:
@@ -55,12 +56,15 @@ class PartnerSelector:
     After a failure, it backs off, quarantines the peer, or makes this node load the peer's training state.
     """
 
-    def __init__(self, node: LocalNodeState, exchanges: ExchangeCoordinator, startup: Startup) -> None:
+    def __init__(
+        self, node: LocalNodeState, exchanges: ExchangeCoordinator, startup: Startup, plausibility: Plausibility
+    ) -> None:
         self.due_at = math.inf  # The time to call ``offer`` again, if no event comes before.
         self.pacing = OfferRateLimit(node.settings.max_share)
         self._node = node
         self._exchanges = exchanges
         self._startup = startup
+        self._plausibility = plausibility
         exchanges.ended = self._on_ended
 
     def offer(self, now: float) -> None:
@@ -113,8 +117,8 @@ class PartnerSelector:
         started_here = exchange.xid.rank == node.rank
         if exchange.added:
             self._on_averaged(exchange, started_here, now)
-        elif reason == "diverged":
-            self._on_diverged(exchange, now)
+        elif reason in (SENDER_OUTDATED, RECEIVER_OUTDATED):
+            self._on_outdated(exchange, now)
         elif reason in BAD_DATA and not exchange.refused_by_peer:
             node.members.quarantine(member, now)
             ignored_s = member.quarantined_until - now
@@ -140,7 +144,7 @@ class PartnerSelector:
         member.averaged_at_update = self._node.progress.updates
         member.strikes = 0
         member.unanswered = 0
-        member.has_diverged = False
+        member.own_mixed_version = exchange.version
         if exchange.final:
             self._node.members.record_final_exchange(member, exchange.distance)
         if exchange.peer_version > member.mixed_version:
@@ -151,27 +155,23 @@ class PartnerSelector:
             member.stale_backoff_s = min(back_off_s, STALE_BACKOFF_MAX_S)
             member.avoid_until = now + member.stale_backoff_s
 
-    def _on_diverged(self, exchange: Exchange, now: float) -> None:
-        """Handles a peer whose parameters are too distant to average: loads its state if this node is the outlier.
-
-        This node is the outlier if it is too distant from more than half of the live nodes, counting only itself and
-        its peers. In a tie, the node with the lower model version loads the other node's state.
-        """
+    def _on_outdated(self, exchange: Exchange, now: float) -> None:
+        """Handles two models that are too far apart to average: the outdated side loads the other's state."""
         node = self._node
         member = exchange.peer
+        name = node.name(member)
         member.avoid_until = now + AVOID_S
-        member.has_diverged = True
-        live = {member, *node.live()}
-        far_count = sum(peer.has_diverged for peer in live)
-        near_count = 1 + len(live) - far_count
-        behind = (exchange.version, -node.rank) < (exchange.peer_version, -member.rank)
-        outvoted = far_count > near_count or (far_count == near_count and behind)
-        text = f"the parameters of {node.name(member)} are too different from this node's to average"
-        if not (outvoted and node.is_learning and member.reported_state.phase in ACTIVE):
-            node.out.log("warning", text)
-            return
-        node.out.log("warning", f"{text}: this node loads that peer's state")
-        node.counters["rejoins"] += 1
-        for peer in node.members:
-            peer.has_diverged = False
-        self._startup.rejoin(member, now)
+        node.counters["outdated"] += 1
+        own_reason = RECEIVER_OUTDATED if exchange.refused_by_peer else SENDER_OUTDATED
+        if exchange.reason != own_reason:
+            node.out.log(
+                "warning", f"the model of {name} is outdated or too far from this node's: it is not averaged in"
+            )
+        elif node.is_learning:
+            node.out.log(
+                "warning", f"this node's model is outdated or too far from {name}'s: it loads that peer's state"
+            )
+            node.counters["rejoins"] += 1
+            self._startup.rejoin(member, now)
+        elif node.finish_reason:
+            self._plausibility.set_aside()

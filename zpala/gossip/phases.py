@@ -62,7 +62,7 @@ class PhaseTrigger(Enum):
     RUN_FOUND = "a neighbour is already in a run"
     STATE_LOADED = "the learner has loaded a peer's state"
     DONORS_LOST = "all neighbours in the run have left or died"
-    STATE_OUTDATED = "its model has diverged or fallen behind, or two runs merge"
+    STATE_OUTDATED = "it is outvoted, its model is outdated, or two runs merge"
     COPY_CANCELLED = "no peer can send its state, or the learner has finished"
     # ``shutdown`` fires these.
     LEARNER_FINISHED = "the run has ended, and the learner has made its last update"
@@ -73,7 +73,7 @@ class PhaseTrigger(Enum):
     STOP_REQUESTED = "this node alone is stopped, for example by a signal"
     EXCHANGE_ENDED = "no exchange is open, or the wait for it has timed out"
     # ``LocalNodeState.fail`` fires this.
-    FATAL_ERROR = "its settings, run or rank conflict with a peer's"
+    FATAL_ERROR = "its settings, run or rank conflict with a peer's, or it is outvoted repeatedly"
 
 
 _INTERRUPTIONS = {PhaseTrigger.STOP_REQUESTED: Phase.STOPPING, PhaseTrigger.FATAL_ERROR: Phase.HALTED}

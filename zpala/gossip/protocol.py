@@ -38,10 +38,12 @@ from zpala.gossip.experience_replication import PAYLOAD_BYTES, ExperienceReplica
 from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.heartbeats import Heartbeats, ProcessTable
 from zpala.gossip.hosts import HostList
+from zpala.gossip.magnitudes import ModelMeter, largest
 from zpala.gossip.membership import WARM_UPDATES, Liveness, LocalNodeState, Member, Membership
 from zpala.gossip.overlay_repair import OverlayRepair
 from zpala.gossip.partners import PartnerSelector
 from zpala.gossip.phases import ENDED, EXITING, FINAL, LEARNING, Phase, PhaseTrigger
+from zpala.gossip.plausibility import Plausibility
 from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions, TransferBuffers
 from zpala.gossip.session_handshake import SessionHandshakes
 from zpala.gossip.shutdown import Shutdown
@@ -106,8 +108,10 @@ class Protocol:
 
         self._pool = BufferPool(memory.buffers)
         self._shadow = ShadowParameters(self._pool)
-        self._exchanges = ExchangeCoordinator(node, memory.schema, self._pool, self._shadow)
         detector = self._detector = FailureDetector(node.members, node.settings)
+        self._meter = ModelMeter(memory.schema)
+        self._plausibility = Plausibility(node, detector, history.magnitudes)
+        self._exchanges = ExchangeCoordinator(node, memory.schema, self._pool, self._shadow, self._plausibility)
         known = self._known = ProcessTable(node, detector, goal.budget, history.resumed)
         self._joiner = Joiner(node, memory.state_parts)
         self._donor = Donor(node, memory.state_parts, known)
@@ -116,9 +120,9 @@ class Protocol:
         self._overlay_repair = OverlayRepair(
             node, cluster.topology, detector, self._sessions, self._exchanges, self._joiner
         )
-        self._partners = PartnerSelector(node, self._exchanges, self._startup)
+        self._partners = PartnerSelector(node, self._exchanges, self._startup, self._plausibility)
         self._logs = ExperienceReplicator(node, cluster.store or TransitionStore(1, 1))
-        self._heartbeats = Heartbeats(node, known, self._exchanges, self._logs)
+        self._heartbeats = Heartbeats(node, known, self._exchanges, self._logs, self._plausibility)
         self._shutdown = Shutdown(node, known, self._exchanges, self._heartbeats, self._shadow, goal)
 
     @property
@@ -167,6 +171,7 @@ class Protocol:
             peers=tuple(peers[: m.ENTRIES_SENT_MAX]),
             isolation=self._isolation,
             returns=self._returns,
+            verdicts=tuple(self._plausibility.verdicts.items())[: m.ENTRIES_SENT_MAX],
         )
 
     def metrics(self) -> Counter[str]:
@@ -235,6 +240,8 @@ class Protocol:
         if node.phase in FINAL:
             return node.out.take()
         self._overlay_repair.advance(now)
+        if node.phase is Phase.WAITING and not self._donor.capturing:
+            self._plausibility.judge(now)
         before = None
         while node.phase is not before:  # One event may cause several transitions.
             before = node.phase
@@ -251,6 +258,8 @@ class Protocol:
             self._send_heartbeats(now)
         else:
             self._heartbeats.send_view_if_changed(now)
+        if node.standing.verdict.state is m.VerdictState.ENDED:
+            self._plausibility.end_node()
         return node.out.take()
 
     def _send_heartbeats(self, now: float) -> None:
@@ -267,6 +276,8 @@ class Protocol:
                 self._counters["suspects"] += 1
                 node.out.log("info", f"{node.name(member)} is silent")
                 self._exchanges.on_peer_silent(member, now)
+        if node.committed:
+            self._plausibility.judge(now)
         self._shutdown.check_finish(now)
         self._heartbeats.send(now)
         self._warn_if_isolated(now)
@@ -389,6 +400,8 @@ class Protocol:
         if message.run_id and message.run_id == self._node.run_id:
             self._known.decide(message.decision)
         self._record_progress(member, message, now)
+        if self._node.committed and not self._node.standing.verdict.is_trusted:
+            self._plausibility.judge(now)  # The peer may have caught up.
 
     def on_down(self, rank: int, message: m.DownMessage, payload: memoryview | None, now: float) -> list[Action]:
         """Handles a reply of the peer ``rank``. Its ``payload`` is not used after the call."""
@@ -522,6 +535,7 @@ class Protocol:
             )
             if not only_deltas_added:
                 self._partners.pacing.has_new_snapshot = True
+            self._measure(published, buffer, now)
             self._shadow.publish(buffer, published.version, published.applied_through)
             node.version = node.published_version = published.version
             self._set_progress(published.progress)
@@ -529,6 +543,14 @@ class Protocol:
             self._pool.release(buffer)
         self._lend()
         return self._advance(now)
+
+    def _measure(self, published: SnapshotPublished, buffer: int, now: float) -> None:
+        """Judges a new snapshot, before a peer can get it and before its episodes count for the targets."""
+        if len(self._node.hosts) > 1:
+            deltas = self._shadow.queued_through(published.applied_through)
+            magnitudes = self._meter.measure(self._pool[buffer], deltas, published.progress.updates)
+            self._exchanges.usual_distance.stepped(magnitudes)
+            self._plausibility.observe(largest(magnitudes, published.magnitudes), now)
 
     def on_progress(self, progress: m.ProcessProgress, rollout_env_steps: int, now: float) -> list[Action]:
         """Records the learner's progress and episode returns during a long rollout, without a snapshot.
@@ -638,6 +660,9 @@ class Protocol:
         if self._begin_event(now) and (state := self._joiner.arrived) is not None:
             self._shadow.ready = False
             self._loaded_version = state.version
+            self._meter.restart(self._donor.arrays[0], self._node.progress.updates, self._shadow.sequence)
+            self._exchanges.usual_distance.state_loaded()
+            self._plausibility.state_loaded()
             self._startup.state_loaded(state, now)
         return self._advance(now)
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from zpala.gossip.events import INHERITED, RunStepCounts
 from zpala.gossip.hosts import HostList
+from zpala.gossip.messages import NO_MAGNITUDES, Magnitudes
 from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import Vector
@@ -68,6 +69,7 @@ class PriorTraining:
     # Whether the user has asked for a new run. The node then refuses to join a run in which its rank has trained
     # before: that is the old run, which a forgotten node has kept alive.
     starts_anew: bool = False
+    magnitudes: Magnitudes = NO_MAGNITUDES  # the sizes of a trained model, to compare it with the others' checkpoints
 
     def may_join(self, run_id: bytes) -> bool:
         """Returns whether the state of the run ``run_id`` may replace this process's state.

@@ -73,7 +73,9 @@ class Shutdown:
         episodes = self._known.episodes(now)
         if episodes.count < RETURNS or episodes.crashed_share() > CRASHED_MAX:
             return False
-        return all(_reaches(episodes.metric_mean(index), target) for index, target in enumerate(self._goal.targets))
+        return all(
+            _reaches(episodes.metric_mean(index, target), target) for index, target in enumerate(self._goal.targets)
+        )
 
     def finish(self, reason: str, now: float) -> None:
         """Begins the final averaging after the learner's last update. A node that is in no run leaves instead."""

@@ -29,11 +29,6 @@ from zpala.gossip.settings import MIXING_WEIGHT
 Vector = npt.NDArray[np.float32]
 
 MAX_QUEUED = 2  # No exchange starts while the learner has this many deltas left to apply.
-# Above this relative distance, two models have so little in common that their average is worse than
-# both.
-MAX_DISTANCE = 1.0
-# If the norms of two models differ by more than this factor, one of the models is broken.
-MAX_NORM_RATIO = 10.0
 # The length of one dot product. From 10,000 elements on, OpenBLAS may use its thread pool.
 ROW_ELEMENTS = 8192
 BLOCK_ELEMENTS = 16 * ROW_ELEMENTS  # A block has 512 KiB, half of a usual L2 cache.
@@ -113,6 +108,11 @@ class ShadowParameters:
     def moves(self) -> bool:
         """Whether ``freeze`` needs a free buffer for a copy-on-write, to add averaging deltas to shared parameters."""
         return self.ready and self._missing > 0 and not self._pool.is_exclusive(self._buffer)
+
+    def queued_through(self, sequence: int) -> list[tuple[int, Vector]]:
+        """Returns the queued deltas up to the number ``sequence``, each with its number."""
+        numbered = enumerate(self._deltas, start=self.sequence - self.queued + 1)
+        return [(number, self._pool[buffer]) for number, buffer in numbered if number <= sequence]
 
     def publish(self, buffer: int, version: int, applied_through: int) -> None:
         """Takes ownership of the learner's new parameter snapshot, and frees the averaging deltas that it contains.
@@ -222,17 +222,6 @@ def relative_distance(own_square_norm: float, peer_square_norm: float, square_di
     return math.sqrt(square_distance / largest) if largest > 0.0 else 0.0
 
 
-def refusal(own_square_norm: float, peer_square_norm: float, distance: float) -> str | None:
-    """Returns why a peer's parameters must not be averaged with this node's, or None."""
-    if not math.isfinite(distance):
-        return "nonfinite"
-    larger = max(own_square_norm, peer_square_norm)
-    smaller = min(own_square_norm, peer_square_norm)
-    if larger > MAX_NORM_RATIO**2 * smaller:
-        return "norm"
-    return "diverged" if distance > MAX_DISTANCE else None
-
-
 def _block_square_norm(block: Vector) -> float:
     """Returns the squared Euclidean norm, computed in rows too short for BLAS to use threads."""
     if len(block) < ROW_ELEMENTS:
@@ -296,6 +285,5 @@ class SnapshotComparator:
         if digest.intdigest() != checksum:
             return math.inf, "checksum"
         distance = relative_distance(own.square_norm, squares.norm, squares.distance)
-        if not np.isfinite(peer[:split]).all():
-            return distance, "nonfinite"
-        return distance, refusal(own.square_norm, squares.norm, distance)
+        is_finite = math.isfinite(distance) and np.isfinite(peer[:split]).all()
+        return distance, None if is_finite else "nonfinite"

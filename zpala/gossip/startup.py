@@ -5,12 +5,10 @@ lowest rank does. That node gives the run its id and its parameters. A new node 
 always wins over new parameters. All other nodes join the run, at its start as well as later: they load the
 parameters and the optimiser state of a node that is training, the *donor*.
 
-A training node may have to *rejoin*, that is, replace its state with a peer's. This happens when its parameters
-have diverged. It also happens when two runs have begun at the same time, because some nodes were not connected yet;
-then the younger run joins the older one. Nodes that find each other through the rendezvous share one run id, even
-if they started separately. A node that has trained alone then loads the state of its first peer, if that peer is
-ahead. During a rejoin, the learner continues without waiting for peers. If no peer can send its state, the node
-keeps its own.
+A training node may have to *rejoin*, that is, replace its state with a peer's. This happens when it is outvoted or its
+model is outdated; see ``plausibility``. It also happens when two runs have begun at the same time, because some nodes
+were not connected yet; then the younger run joins the older one. During a rejoin, the learner continues without
+waiting for peers. If no peer can send its state, the node keeps its own.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ from zpala.gossip.events import StartTraining
 from zpala.gossip.heartbeats import ProcessTable
 from zpala.gossip.hosts import Host, labels_of
 from zpala.gossip.membership import LocalNodeState, Member
-from zpala.gossip.messages import ProcessEntry, TrainingStateData
+from zpala.gossip.messages import ProcessEntry, TrainingStateData, VerdictState
 from zpala.gossip.phases import ACTIVE, COPYING, LEARNING, Phase, PhaseTrigger
 from zpala.gossip.protocol_arguments import PriorTraining
 from zpala.gossip.state_transfer import Donor, Joiner
@@ -50,8 +48,11 @@ def leads(rank: int, version: int, seen: Sequence[ProcessEntry]) -> bool:
     """Returns whether the node ``rank`` is the leader that starts the run. ``seen`` lists the other live nodes.
 
     All of them must still be waiting. The node with the highest model version leads; in a tie, the lowest rank does.
+    A node whose checkpoint is implausible doesn't compete.
     """
-    return all(node.phase == Phase.WAITING and (-version, rank) < (-node.version, node.rank) for node in seen)
+    if any(node.phase != Phase.WAITING for node in seen):
+        return False
+    return all((-version, rank) < (-node.version, node.rank) for node in seen if node.standing.verdict.is_trusted)
 
 
 class Startup:
@@ -78,7 +79,6 @@ class Startup:
         # Two runs may discover each other only after a slowly starting node that links them has come up.
         self._young_s = YOUNG_S + start_limit_s
         self._predecessor_noticed = False
-        self._was_alone = True  # Whether this process has never been connected to a training peer.
         # The donor of the current rejoin. None means any peer.
         self._source: Member | None = None
         self._failures_before = 0  # The count of failed transfers when ``rejoin`` was called.
@@ -103,8 +103,8 @@ class Startup:
             self._look_for_run(now)
         elif self._node.phase is Phase.JOINING:
             self._join(now)
-        elif self._was_alone and self._node.hosts.is_rendezvous:
-            self._merge(now)
+        elif self._node.standing.verdict.state is VerdictState.OUTVOTED:
+            self._repair(now)
 
     # ---- waiting ---------------------------------------------------------------------------------
 
@@ -126,8 +126,9 @@ class Startup:
         elif run_id:
             node.out.log("info", f"joining run {run_id.hex()}")
             node.run_id = run_id
-            self._was_alone = False
             node.fire(PhaseTrigger.RUN_FOUND, now)
+        elif not node.standing.verdict.is_trusted:
+            return  # Another node starts the run.
         elif self._has_enough_nodes(len(seen) + 1, now) and leads(node.rank, node.version, seen):
             connected = {node.rank, *(peer.rank for peer in seen)}
             missing = [host for host in self._expected() if host.rank not in connected]
@@ -143,7 +144,6 @@ class Startup:
             node.out.log(
                 "warning" if missing and is_unexpected else "info", f"starting run {self._own_run_id.hex()}{without}"
             )
-            self._was_alone = not seen
             # The state is captured now, so that the others get it even if the first update is slow.
             self._donor.capture()
 
@@ -185,7 +185,7 @@ class Startup:
             self._donor.withdraw()  # The capture was requested before this node began to rejoin.
         elif self._node.fire(PhaseTrigger.RUN_STARTED, now):
             self._node.run_id = self._own_run_id
-            self._node.version = version
+            self._node.version = self._node.first_version = version
             self._node.out.learner(StartTraining())
 
     # ---- joining ---------------------------------------------------------------------------------
@@ -195,6 +195,9 @@ class Startup:
         if donors := self._donors():
             self._joiner.advance(donors, now)
             return
+        if any(member.established for member in node.live()):
+            self._joiner.reset()
+            return  # The faulty neighbours will be repaired, or will leave and get substitutes.
         node.out.log("warning", "all other nodes of the run have left: waiting again")
         self._joiner.reset()
         node.run_id = b""
@@ -225,7 +228,7 @@ class Startup:
 
     def _donors(self) -> list[Member]:
         """Returns the connected peers that can send their training state. Pure data collectors are only a fallback."""
-        connected = [member for member in self._node.live() if member.established]
+        connected = [member for member in self._node.live() if member.established and not member.verdict.is_faulty]
         return [member for member in connected if member.learns] or connected
 
     def state_loaded(self, state: TrainingStateData, now: float) -> None:
@@ -236,7 +239,7 @@ class Startup:
         self._known.merge(state.processes, state.run_id, now)
         self._report_earlier_training()
         if node.phase is Phase.JOINING:
-            node.version = state.version
+            node.version = node.first_version = state.version
             node.out.learner(StartTraining())
         else:
             node.version = max(node.version, state.version)  # A learner's version never falls.
@@ -251,20 +254,11 @@ class Startup:
         self._donor.withdraw()
         self._node.fire(PhaseTrigger.STATE_OUTDATED, now)
 
-    def _merge(self, now: float) -> None:
-        """When a node that has trained alone first finds training peers, loads the most advanced peer's state.
-
-        It does so only if that peer's model version is higher. Averaging would undo some of that peer's progress.
-        """
-        node = self._node
-        donors = self._donors()
-        if not donors or not node.is_learning:
-            return
-        self._was_alone = False
-        furthest = max(donors, key=lambda member: member.reported_state.version)
-        if furthest.reported_state.version > node.version and node.settings.enabled:
-            node.out.log("info", f"this node began apart, and copies {node.name(furthest)}'s state")
-            self.rejoin(furthest, now)
+    def _repair(self, now: float) -> None:
+        """Begins to replace this outvoted node's state, as soon as a neighbour can send a plausible one."""
+        if self._node.is_learning and self._donors():
+            self._node.counters["rejoins"] += 1
+            self.rejoin(None, now)
 
     def yields_to_run(self, run: str, now: float) -> bool:
         """Joins a peer's run and returns True, if the peer's run began slightly before this node's run.

@@ -209,7 +209,7 @@ class Donor:
 
     def advance(self, now: float) -> None:
         """Asks the learner to copy its training state anew, if a peer waits for that and no transfer is active."""
-        if self._waiting and not self.capturing:
+        if self._waiting and not self.capturing and not self._node.standing.verdict.is_faulty:
             timeout_s = self._node.settings.exchange_timeout_s
             self._transfers = {
                 process: requested_at
@@ -239,7 +239,8 @@ class Donor:
         if not self.capturing or captured.state_id != self._state_id:
             return False
         self.capturing = False
-        self.hold(captured, captured.extra_state, now)
+        if not self._node.standing.verdict.is_faulty:  # Otherwise the peers wait, or ask another node.
+            self.hold(captured, captured.extra_state, now)
         return True
 
     def hold(self, state: StateCaptured | TrainingStateData, extra_state: bytes, now: float) -> None:

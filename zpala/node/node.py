@@ -25,6 +25,7 @@ from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.errors import FINISHED_CODES, EnvironmentFailed, Error, ExitCode, Interrupted
 from zpala.gossip.codec import shortened
 from zpala.gossip.messages import FINISH_REASONS, EndReason
+from zpala.gossip.plausibility import describe
 from zpala.gossip.protocol_arguments import ClusterSpec, StopConditions
 from zpala.gossip.settings import GossipSettings
 from zpala.node.loop.learner import Learner
@@ -480,7 +481,8 @@ class Node:
             self.report.request_row()
         if self._evaluations.out_of_patience:
             self._connection.end_run(EndReason.PATIENCE)
-        if self._saver.due():
+        # This update has not been judged yet, so a node with a recent strike keeps its earlier checkpoints.
+        if self._saver.due() and not self._connection.view.verdict.is_excluded:
             self._callbacks.keep_state()
             self._saver.save()
         return self._callbacks.stopped
@@ -499,6 +501,7 @@ class Node:
 
     def _capture(self, reason: EndReason | None, complete: bool = True) -> CheckpointContent:
         facts = {"finish_reason": reason or "running", "drained": self._connection.drained or ""}
+        facts["verdict"] = self._connection.view.verdict.state.value
         return content_of(self._state, self._progress, self._manifest, complete=complete, **facts)
 
     def _capture_for_evaluation(self) -> CheckpointContent:
@@ -525,7 +528,11 @@ class Node:
         self._call_back(self._callbacks.keep_state)
         # Before its first update, a node has nothing to save, unless its log has transitions for that update, or it has
         # loaded a peer's state.
-        if self._progress.updates or self._progress.env_steps or self._log.saved_new_steps:
+        verdict = self._connection.view.verdict
+        if verdict.is_faulty:
+            _log.warning("this node writes no final checkpoint, because its model may be broken")
+            saver.wait()
+        elif self._progress.updates or self._progress.env_steps or self._log.saved_new_steps:
             saver.finish(reason)
             if not saver.failed:
                 self._call_back(self._callbacks.call, "on_checkpoint", saver.last)
@@ -534,18 +541,20 @@ class Node:
         self._setup.probe.finished()
         self._obey_stop_file()
         if reason in FINISH_REASONS and shutdown.exit_code in FINISHED_CODES:
-            if self._rendezvous_client is not None and not saver.failed:
+            if self._rendezvous_client is not None and not saver.failed and not verdict.is_faulty:
                 self._rendezvous_client.finish()
             self._evaluations.finish(self._progress.cluster_env_steps, self._setup.interrupted)
             self._rows.write_last_evaluations()
         if saver.failed and shutdown.exit_code in FINISHED_CODES:
             # Without the checkpoint, a script must not treat the run as complete.
             shutdown.exit_code = int(ExitCode.UNEXPECTED)
-        self._directory.record(reason=reason, checkpoint=saver.last)
+        evidence = describe(self._name, verdict)
+        self._directory.record(reason=reason, checkpoint=saver.last, verdict=verdict.state, evidence=evidence)
         self._console.result(self._name, self._evaluations.describe_result(), self._rows.newest)
         self._console.best_elsewhere(self._name, best_elsewhere(list(self._directory.path.parent.glob("*/"))))
         self._console.summary(self._name, reason, saver.last, shutdown.exit_code, meets=self._hosts.is_rendezvous)
         if self._callbacks.started:
+            self._console.verdicts(self._name, self._connection.protocol.hosts, self._connection.view)
             self._console.absent_peers(self._name, self._connection.protocol.hosts, self._connection.view)
 
     def _call_back(self, call: Callable[..., None], *arguments: object) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from pydantic import BaseModel, Field, ValidationError
 
-from zpala.gossip.messages import EndReason
+from zpala.gossip.messages import EndReason, VerdictState
 from zpala.runs.directory import is_locked
 
 
@@ -20,6 +20,8 @@ class ProcessStatus(BaseModel, frozen=True):
     run: str = Field("", pattern="^([0-9a-f]{16})?$")  # the run's id, once the process knows it
     reason: EndReason | None = None
     exit_code: int | None = None  # None if it still runs or was killed
+    verdict: VerdictState = VerdictState.PLAUSIBLE  # whether it was like the other nodes when it ended
+    evidence: str = ""  # the verdict as a sentence for the user, or "" if it was always like the others
     why_no_log: str = ""  # why the process keeps no experience log, or "" if it keeps one
     alive: bool = False  # whether it holds its lock, which may be invisible from another machine
 

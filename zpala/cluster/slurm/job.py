@@ -51,7 +51,7 @@ ASK_S = 600.0  # interval between queries of the job's time limit, which may be 
 RETRY_S = 10.0
 REQUEUE_S = 600.0  # longest time for which a requeue is tried while Slurm doesn't answer
 # A node that ends with one of these exit statuses is not restarted, because it would fail again.
-FINAL_CODES = (ExitCode.NETWORK, ExitCode.NUMERICAL)
+FINAL_CODES = (ExitCode.NETWORK, ExitCode.NUMERICAL, ExitCode.OUTVOTED)
 
 
 class JobRestartState(BaseModel):

@@ -51,7 +51,7 @@ _BLOCKED = (
     "requeued held",
 )
 # Only a job that has run its node ends with one of these exit statuses.
-_REPORTED = (ExitCode.STOPPED, ExitCode.TARGET_MISSED, ExitCode.NETWORK, ExitCode.NUMERICAL)
+_REPORTED = (ExitCode.STOPPED, ExitCode.TARGET_MISSED, ExitCode.NETWORK, ExitCode.NUMERICAL, ExitCode.OUTVOTED)
 # Slurm writes one of these errors into the output of a job that exceeds its memory: without and with cgroups.
 _OUT_OF_MEMORY = re.compile(r"error: .*(exceeded (\w+ )?memory limit|oom.kill event)", re.IGNORECASE)
 _QUOTED_LINES = 10  # The error of the command "module" has several lines.

@@ -69,6 +69,7 @@ class _Stepping:
         self.algorithm = updates.algorithm
         self.report = updates.report
         self.learn = updates.learn_meanwhile
+        self.meter = updates.experience
         self.log = log
         self.progress = log.strategy.progress
         self.buffer = new_rollout(self.algorithm, log.format.spec, rows, slots)  # The pool writes into it.
@@ -128,6 +129,8 @@ class LockStepCollector(_Stepping):
             self._fill(meanwhile)
         finally:
             self._log_rows()
+        arrays = rollout.arrays()
+        self.meter.add(arrays["raw_rewards"][arrays["valid"]], arrays["observations"][1:])
         rollout.truncate_before_gaps()
         self.progress.open_env_steps = env_steps = rollout.valid_steps()
         self._valid_share = env_steps / rollout.valid.numel()
@@ -263,11 +266,13 @@ class AsyncCollector(_Stepping):
         return new_rollout(self.algorithm, self.buffer.spec, rows, slots)
 
     def _log_steps(self, groups: Sequence[ActorEnvGroup]) -> None:
-        valid = self.buffer.arrays()["valid"][0]
+        arrays = self.buffer.arrays()
+        valid = arrays["valid"][0]
         finished = [n for group in groups for n in range(group.columns.start, group.columns.stop)]
         slots = [n for n in finished if valid[n]]
         self.log.strategy.rest(slots, (n for n in finished if not valid[n]))
         if slots:
+            self.meter.add(arrays["raw_rewards"][0, slots], arrays["observations"][1, slots])
             rows = np.zeros(len(slots), np.int64)
             self.log.append(self.log.format.records(self.buffer, self._stamps, rows, np.array(slots)), is_new=True)
 

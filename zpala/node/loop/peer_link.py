@@ -29,6 +29,7 @@ class NodeGossipLink:
         self._report = updates.report
         # The progress is cached, because computing it at every step slows fast environments.
         self._reported = messages.ProcessProgress()
+        self._repairs = 0
 
     @property
     def view(self) -> ClusterView:
@@ -49,10 +50,12 @@ class NodeGossipLink:
         self.connection.drain(reason, self._refresh(), DRAIN_S + 5.0)
 
     def average(self) -> None:
+        self._report_magnitudes()
         self.connection.average(self._reported)
 
     def listen(self, wait_s: float) -> None:
         with self._report.timed("gossip"):
+            self._report_magnitudes()
             self.connection.poll(self._reported, wait_s)
             if self._log.has_room and self.connection.confirm_steps():
                 self._log.receive()
@@ -66,7 +69,16 @@ class NodeGossipLink:
     def updated(self, version: int) -> None:
         self.connection.updated(self._updates.algorithm.optimizer.steps, version)
 
+    def _report_magnitudes(self) -> None:
+        verdict = self.view.verdict
+        self._updates.experience.is_enabled = self.view.live > 0
+        if verdict.state is messages.VerdictState.OUTVOTED or verdict.repairs != self._repairs:
+            self._repairs = verdict.repairs
+            self._updates.experience.forget()
+        self.connection.measured(self._updates.take_magnitudes())
+
     def _refresh(self) -> messages.ProcessProgress:
+        self._report_magnitudes()
         progress = self.strategy.progress
         episodes = self._report.episode_means(self.view.return_share)
         learns = not (self._updates.lacks_steps or self.strategy.follows)

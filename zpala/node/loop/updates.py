@@ -13,6 +13,8 @@ from safetensors import SafetensorError
 from safetensors.numpy import save_file
 
 from zpala.errors import ConfigError, Error, ExitCode
+from zpala.gossip.magnitudes import ExperienceMeter, bounded
+from zpala.gossip.messages import Magnitudes
 from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.reporting.reward_loss_outliers import RewardLossOutlierCheck
 from zpala.rl.learning.algorithm import Algorithm, learn_from
@@ -33,6 +35,8 @@ class Updater:
         self._outliers = RewardLossOutlierCheck(clips_rewards=algorithm.settings.clip_rewards)
         self._began_at = math.inf  # the beginning of the update that is under way
         self._lr_factor = 1.0
+        self._largest_lr = 0.0  # the largest scheduled learning rate since ``take_magnitudes``
+        self.experience = ExperienceMeter()  # The collector adds this node's own transitions.
 
     @property
     def lacks_steps(self) -> bool:
@@ -76,8 +80,16 @@ class Updater:
         if waited_s >= FIRST_NOTICE_S:
             tell(f"update {self._progress.node_updates + 1} to finish ({waited_s:.0f} s)")
 
+    def take_magnitudes(self) -> Magnitudes:
+        """Returns the sizes of the learning rate, rewards and observations since the last call."""
+        magnitudes = self.experience.take()._replace(learning_rate=bounded(self._largest_lr))
+        self._largest_lr = 0.0
+        return magnitudes
+
     def _lr(self) -> float:
-        return self._lr_factor * value_at(self.algorithm.settings.lr, self._progress.fraction)
+        scheduled = value_at(self.algorithm.settings.lr, self._progress.fraction)
+        self._largest_lr = max(self._largest_lr, scheduled)
+        return self._lr_factor * scheduled
 
     def _not_finite(self, batch: Mapping[str, NDArray[Any]]) -> Error:
         return Error(_save_batch(batch, self._faults, self._progress.node_updates), ExitCode.NUMERICAL)

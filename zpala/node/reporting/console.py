@@ -15,6 +15,7 @@ from zpala.errors import ExitCode
 from zpala.gossip.events import ClusterView
 from zpala.gossip.hosts import HostList, labels_of
 from zpala.gossip.messages import FINISH_REASONS, EndReason
+from zpala.gossip.plausibility import describe
 from zpala.runs.log_file import FORMATTER, LogFileHandler
 from zpala.runs.metrics_log import Row, describe_training_return, format_line
 from zpala.system.logging_setup import set_handlers
@@ -91,6 +92,11 @@ class Console:
             else:
                 text += f"\nto continue, repeat the command; with other settings, add --run-dir {run} --resume auto"
         self._print(text)
+
+    def verdicts(self, node: str, hosts: HostList, view: ClusterView) -> None:
+        """Lists the nodes that are or were unlike the others, each with the evidence."""
+        for rank, verdict in view.verdicts:
+            self._print(f"[{node}] {describe(hosts[rank].name, verdict)}")
 
     def absent_peers(self, node: str, hosts: HostList, view: ClusterView) -> None:
         """Lists the peers that were refused, lost or never reached, because they may have trained separately."""

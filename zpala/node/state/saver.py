@@ -71,12 +71,16 @@ class CheckpointSaver:
 
     def finish(self, reason: EndReason) -> None:
         """Writes the final checkpoint. Afterwards, ``failed`` tells whether writing it has failed."""
-        self._wait(WRITE_LIMIT_S)
+        self.wait()
         if not self._busy():
             has_replay = self._start(reason)
             self._wait(None if has_replay else WRITE_LIMIT_S)
         if self._busy():
             self._log_failure(f"writing a checkpoint takes longer than {WRITE_LIMIT_S:g} s")
+
+    def wait(self) -> None:
+        """Lets a checkpoint that is being written finish, before the process ends."""
+        self._wait(WRITE_LIMIT_S)
 
     def _start(self, reason: EndReason | None) -> bool:
         """Copies the state and starts the writer thread. Returns whether the checkpoint includes a replay buffer."""

@@ -1,0 +1,51 @@
+"""The measurements that the plausibility rule compares."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from zpala.gossip.magnitudes import REWARDS_MIN, ExperienceMeter, ModelMeter
+from zpala.gossip.messages import MAGNITUDE_MAX, Magnitudes
+from zpala.gossip.parameter_layout import ParameterLayout
+from zpala.gossip.snapshots import Vector
+
+SCHEMA = ParameterLayout((("sums", (16,), 0, 16), ("weight", (16,), 16, 16)), 32, trainable_from=16)
+
+
+def vector(statistics: float, parameters: float) -> Vector:
+    return np.repeat(np.array([statistics, parameters], np.float32), 16)
+
+
+def test_a_step_is_the_change_per_update_without_the_deltas_of_averaging() -> None:
+    meter = ModelMeter(SCHEMA)
+    assert meter.measure(vector(7.0, 1.0), [], updates=0) == Magnitudes(parameters=1.0, statistics=7.0)
+    assert meter.measure(vector(9.0, 4.0), [(1, vector(0.0, 2.0))], updates=4).step == 0.25
+
+
+def test_snapshots_within_an_update_measure_from_its_start() -> None:
+    meter = ModelMeter(SCHEMA)
+    meter.measure(vector(0.0, 1.0), [], updates=0)
+    steps = [meter.measure(vector(0.0, size), [], updates).step for size, updates in ((2, 0), (3, 1), (4, 1))]
+    assert steps == [1.0, 2.0, 1.0]
+
+
+def test_a_loaded_state_and_the_deltas_that_it_has_dropped_are_no_step() -> None:
+    meter = ModelMeter(SCHEMA)
+    meter.measure(vector(0.0, 1.0), [], updates=0)
+    meter.restart(vector(0.0, 50.0), updates=0, sequence=1)
+    assert meter.measure(vector(0.0, 50.5), [(1, vector(0.0, 2.0))], updates=1).step == 0.5
+
+
+@pytest.mark.parametrize("value", [np.nan, np.inf, 1e38])
+def test_sizes_that_no_message_could_carry_are_bounded(value: float) -> None:
+    assert ModelMeter(SCHEMA).sizes(vector(value, value))[-2:] == (MAGNITUDE_MAX, MAGNITUDE_MAX)
+
+
+def test_the_typical_reward_ignores_zeros_and_a_rare_large_reward() -> None:
+    meter = ExperienceMeter()
+    meter.is_enabled = True
+    meter.add(np.array([0.0] * 500 + [1e6]), np.array([[1.0, -3.0]], np.float32))
+    assert meter.take() == Magnitudes(observation=3.0)
+    meter.add(np.full(REWARDS_MIN, -0.5), np.array([[255]], np.uint8))
+    assert meter.take() == Magnitudes(reward=0.5)

@@ -1,0 +1,201 @@
+"""Faulty nodes are outvoted, outdated models are replaced, and healthy nodes are left alone."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+
+from tests.sim.bad_nodes import ERROR_MAX, SETTINGS, TrackingLearner, tracking_cluster
+from tests.sim.cluster import VirtualCluster, ring
+from zpala.errors import ExitCode
+from zpala.gossip.messages import NO_MAGNITUDES, Magnitudes, Verdict, VerdictState
+from zpala.gossip.plausibility import ExchangeSide, Voter, find_evidence, outdated_side
+from zpala.gossip.protocol import Protocol
+from zpala.gossip.protocol_arguments import NodeIdentity, PriorTraining
+
+# ---- the rule --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("others", "has_majority"),
+    [
+        ((1.0, 1.0), True),
+        ((1.0, 1.0, 500.0, 1.0), True),
+        ((1.0,), False),
+        ((1.0, 1.0, 500.0), False),
+        ((1.0, 0.0), False),
+        ((1.0, 5.0), None),
+        ((0.0, 0.0), None),
+        ((), None),
+    ],
+)
+def test_a_value_is_implausible_far_above_those_of_half_of_the_nodes(
+    others: tuple[float, ...], has_majority: bool | None
+) -> None:
+    voters = [Voter(rank, Magnitudes(reward=reward), 100) for rank, reward in enumerate(others)]
+    found = find_evidence(Magnitudes(reward=500.0), NO_MAGNITUDES, 100, voters)
+    assert [evidence.has_majority for evidence in found] == ([] if has_majority is None else [has_majority])
+
+
+def test_young_nodes_vote_only_on_a_sudden_jump() -> None:
+    voters = [Voter(rank, Magnitudes(observation=1.0), 99) for rank in range(2)]
+    value = Magnitudes(observation=500.0)
+    assert not find_evidence(value, Magnitudes(observation=400.0), 1000, voters)
+    assert find_evidence(value, Magnitudes(observation=1.0), 1000, voters)
+
+
+@pytest.mark.parametrize(("step", "is_implausible"), [(0.04, False), (0.06, True)])
+def test_a_short_step_is_plausible_although_the_others_hardly_move(step: float, is_implausible: bool) -> None:
+    voters = [Voter(rank, Magnitudes(step=1e-9, parameters=1.0), 1) for rank in range(2)]
+    assert bool(find_evidence(Magnitudes(step=step), NO_MAGNITUDES, 1, voters)) == is_implausible
+
+
+@pytest.mark.parametrize(
+    ("distance", "changes", "outdated_rank"),
+    [
+        (0.09, {"new_updates": 0}, None),
+        (0.11, {"new_updates": 0}, 0),
+        (0.11, {"new_updates": 0, "usual_distance": 0.05}, None),
+        (0.4, {"new_updates": 25}, None),
+        (0.6, {"version": 99}, 0),
+        (0.6, {}, 1),
+        (0.6, {"version": 900, "new_updates": 900, "jump": 0.5}, 0),
+    ],
+)
+def test_which_side_is_outdated(distance: float, changes: dict[str, Any], outdated_rank: int | None) -> None:
+    second = ExchangeSide(rank=1, version=100, new_updates=100, usual_distance=0.02, jump=0.01)
+    first = second._replace(rank=0, **changes)
+    for sides in ((first, second), (second, first)):
+        outdated = outdated_side(distance, *sides)
+        assert (None if outdated is None else outdated.rank) == outdated_rank
+
+
+# ---- clusters --------------------------------------------------------------------------------------------------------
+
+
+def running(size: int, **options: Any) -> tuple[VirtualCluster, list[TrackingLearner]]:
+    cluster = VirtualCluster(size, settings=SETTINGS, periods=1.0, longest_pause_s=100.0, **options)
+    return cluster, tracking_cluster(cluster)
+
+
+def break_node(learner: TrackingLearner, fault: str, size: int) -> None:
+    learner.fault = fault
+    learner.size = size
+
+
+def verdict_of(learner: TrackingLearner) -> Verdict:
+    assert learner.view is not None
+    return learner.view.verdict
+
+
+def warnings_of(learner: TrackingLearner) -> list[str]:
+    return [log.text for log in learner.node.logs if log.level == "warning"]
+
+
+def test_a_lasting_fault_ends_its_node_and_all_nodes_are_told_once_per_strike() -> None:
+    cluster, (*healthy, bad) = running(4, topology=ring(4), target_return=10.0)
+    cluster.run(5.0)
+    break_node(bad, "rewards", 10**6)
+    cluster.run(2.0)
+    bad.node.return_mean = 1e6
+    cluster.run(3.0)
+    assert [learner.view and learner.view.return_mean for learner in healthy] == [0.0] * 3
+    assert cluster.run(40.0, lambda: not bad.node.alive)
+    cluster.run(3.0)
+    assert bad.node.fatal is not None
+    assert bad.node.fatal.exit_code == ExitCode.OUTVOTED
+    for learner in healthy:
+        assert learner.error() < ERROR_MAX
+        assert [("n3" in text, "reward" in text) for text in warnings_of(learner)] == [(True, True)] * 3
+        ((rank, verdict),) = learner.node.protocol.status(cluster.now).verdicts
+        assert (rank, verdict.state, verdict.magnitude) == (3, VerdictState.ENDED, "reward")
+    assert cluster.problems() == []
+
+
+def test_of_two_nodes_the_one_that_has_jumped_copies_the_other_and_is_never_ended() -> None:
+    cluster, (bad, healthy) = running(2)
+    cluster.run(5.0)
+    break_node(bad, "steps", 100)
+    assert cluster.run(60.0, lambda: verdict_of(bad).repairs == 4)
+    assert bad.node.fatal is None
+    assert healthy.error() < ERROR_MAX
+    assert verdict_of(healthy) == Verdict()
+
+
+@pytest.mark.parametrize("size", [2, 4])
+def test_halves_that_have_always_differed_train_apart(size: int) -> None:
+    cluster, learners = running(size)
+    for learner in learners[: size // 2]:
+        break_node(learner, "rewards", 1000)
+    cluster.run(15.0)
+    states = [verdict_of(learner).state for learner in learners]
+    assert states == [VerdictState.DISPUTED] * (size // 2) + [VerdictState.PLAUSIBLE] * (size // 2)
+    assert learners[-1].error() < ERROR_MAX
+    assert len(warnings_of(learners[-1])) == size // 2
+
+
+def test_a_node_stays_suspected_when_its_peers_are_stopped() -> None:
+    cluster, (*healthy, bad) = running(3)
+    cluster.run(5.0)
+    break_node(bad, "one step", 1000)
+    assert cluster.run(2.0, lambda: verdict_of(bad).is_faulty)
+    for learner in healthy:
+        learner.node.do(learner.node.protocol.on_stop(cluster.now))
+    cluster.run(20.0)
+    assert verdict_of(bad).is_faulty
+
+
+def test_a_sleeping_peer_does_not_outvote_a_node_whose_rate_has_risen() -> None:
+    cluster, (awake, sleeper) = running(2)
+    cluster.run(5.0)
+    cluster.pause(1)
+    for learner in (awake, sleeper):
+        break_node(learner, "all rates rise", 100)
+    cluster.run(60.0)
+    cluster.resume(1)
+    cluster.run(10.0)
+    assert awake.view is not None
+    assert awake.view.suspicions > 0
+    assert verdict_of(awake) == Verdict()
+    assert [node.protocol.metrics()["rejoins"] for node in cluster.nodes] == [0, 1]
+
+
+def test_a_node_that_wakes_up_at_the_end_is_left_out_of_the_final_average() -> None:
+    cluster, (awake, sleeper) = running(2)
+    cluster.run(5.0)
+    cluster.pause(1)
+    cluster.run(60.0)
+    cluster.resume(1)
+    sleeper.finish("budget")
+    assert cluster.run(10.0, lambda: verdict_of(sleeper).state is VerdictState.DISPUTED)
+    assert cluster.run(10.0, lambda: not cluster.live())
+    assert [node.drained for node in cluster.nodes] == ["drained"] * 2
+    assert awake.error() < ERROR_MAX < sleeper.error()
+
+
+def test_a_joining_node_waits_until_its_only_neighbour_is_repaired() -> None:
+    cluster, (*_, bad, last) = running(5, topology=ring(5))
+    cluster.run(5.0)
+    cluster.kill(last.node.rank)
+    cluster.network.partition([0], [4])
+    break_node(bad, "one step", 1000)
+    assert cluster.run(2.0, lambda: verdict_of(bad).is_faulty)
+    joiner = cluster.restart(4)
+    assert cluster.run(30.0, lambda: joiner.learns)
+    assert np.abs(joiner.learner.vector).max() < 3.0
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_a_checkpoint_that_is_unlike_the_others_does_not_lead(size: int) -> None:
+    class Resumed(Protocol):
+        def __init__(self, identity: NodeIdentity, history: PriorTraining, **arguments: Any) -> None:
+            is_broken = identity.rank == 0
+            sizes = Magnitudes(parameters=200.0 if is_broken else 2.0)
+            super().__init__(identity, history=PriorTraining(900 if is_broken else 300, magnitudes=sizes), **arguments)
+
+    cluster = VirtualCluster(size, settings=SETTINGS, periods=1.0, protocol_class=Resumed)
+    cluster.nodes[0].learner.vector[:-1] *= 100.0
+    assert cluster.run(10.0, cluster.all_started)
+    assert max(np.abs(node.learner.vector).max() for node in cluster.nodes) < 5.0
