@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.sim import missing_nodes
+from tests.sim import bad_nodes, missing_nodes
 from tests.sim.cluster import VirtualCluster
 from tests.sim.simulation import LOGS, OWN_ROLLOUTS_SEED, ROUNDS_EVERY, Scenario, simulate
 from zpala.experience.strategies.own_rollouts import OwnRollouts
@@ -15,6 +15,7 @@ from zpala.experience.strategies.pending_steps import ALL_SLOTS
 from zpala.experience.strategies.shared_batch import POLICY_AGE_MAX
 from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.strategies.strategy import GossipLink, Strategy
+from zpala.gossip import exchange, plausibility
 from zpala.gossip.events import TransitionChunk
 from zpala.gossip.exchange import ExchangeCoordinator, ExchangeState
 from zpala.gossip.experience_replication import ExperienceReplicator
@@ -86,9 +87,9 @@ def test_freeing_buffers_before_they_are_sent(monkeypatch: pytest.MonkeyPatch) -
     assert violations_with_slow_sending() == []
     original = ExchangeCoordinator._send_data
 
-    def send_data(self: ExchangeCoordinator, exchange: Any, own: Any) -> None:
+    def send_data(self: ExchangeCoordinator, current: Any, own: Any) -> None:
         sent = self._counters["bytes_sent"]
-        original(self, exchange, own)
+        original(self, current, own)
         if self._counters["bytes_sent"] > sent:
             self._pool.release(own.buffer)
 
@@ -120,6 +121,16 @@ def test_not_bridging_over_missing_nodes(monkeypatch: pytest.MonkeyPatch, text: 
     monkeypatch.setattr(Topology, "repair_peers", without_overlay_repair)
     stars = range(missing_nodes.NAMES.index("star"), SEEDS, len(missing_nodes.NAMES))
     assert any(text in violation for seed in stars for violation in missing_nodes.simulate(seed)[0])
+
+
+@pytest.mark.parametrize("fault", [name for name in bad_nodes.FAULTS if name not in bad_nodes.HARMLESS])
+def test_averaging_without_the_plausibility_rule(monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    seeds = range(list(bad_nodes.FAULTS).index(fault), SEEDS, len(bad_nodes.FAULTS))
+    seed = next(seed for seed in seeds if bad_nodes.Story(seed).size == max(bad_nodes.FAULTS[fault].sizes))
+    assert bad_nodes.simulate(seed).violations == []
+    monkeypatch.setattr(plausibility, "find_evidence", lambda *arguments: [])
+    monkeypatch.setattr(exchange, "outdated_side", lambda *arguments: None)
+    assert any("steps from the optimum" in violation for violation in bad_nodes.simulate(seed).violations)
 
 
 # ---- logs ------------------------------------------------------------------------------------------------------------
