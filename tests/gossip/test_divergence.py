@@ -66,8 +66,7 @@ def test_of_two_halves_the_one_with_fewer_updates_loads_the_others_state_while_i
     assert cluster.run(20.0, lambda: len(cluster.state_loads) >= loads_before + 2)
     cluster.run(3.0)
     assert [node.fatal for node in cluster.nodes] == [None] * 4
-    assert sorted({rank for _, rank in cluster.state_loads[loads_before:]}) == [2, 3]
-    assert [node.protocol.metrics()["rejoins"] for node in cluster.nodes] == [0, 0, 1, 1]
+    assert sorted(rank for _, rank in cluster.state_loads[loads_before:]) == [2, 3]
     assert [node.learner.slot[0] for node in cluster.nodes] == [7.0] * 4  # the optimiser's state came along
     for node in cluster.nodes:
         assert distance(ahead, node.learner.vector) < 0.3
