@@ -51,7 +51,7 @@ def gpu(request: pytest.FixtureRequest, processes: Processes) -> Gpu:
 
 # With a budget instead, the faster node could use it up before the other has recorded its graphs.
 UNTIL_AVERAGED = """
-import threading, zpala
+import os, threading, zpala
 
 class Stop(zpala.Callback):
     updates = 0
@@ -66,6 +66,10 @@ class Stop(zpala.Callback):
             self.exchanges_before = exchanges
         elif exchanges >= self.exchanges_before + 3:
             self.stop()
+
+if "ZPALA_TEST_FROZEN" in os.environ:
+    update = zpala.A2C.update
+    zpala.A2C.update = lambda self, rollout, learning_rate, progress: update(self, rollout, 1e-30, progress)
 """
 
 
@@ -76,7 +80,9 @@ def test_a2c_plays_atari_with_two_actors_and_averages_with_a_peer_on_the_cpu(gpu
         "--preset pala --set node.num_envs=2 --set algorithm.num_steps=3 --callback until.py:Stop --run-dir run "
         f"--set run.log_interval_s=0.1 --set gossip.start_timeout_s={LIMIT_S} --set gossip.max_staleness=2"
     )
-    peer = processes("node", "--peers", hosts, *options.split(), "--name", "n1", "--device", "cpu", "--lr", 1e-30)
+    peer = processes(
+        "node", "--peers", hosts, *options.split(), "--name", "n1", "--device", "cpu", ZPALA_TEST_FROZEN="1"
+    )
     node = gpu.train(hosts, f"{options} --name n0")
     assert peer.end() == ExitCode.FINISHED, peer.text
     assert "actors: 2" in node.text
