@@ -226,10 +226,16 @@ class Soap(Adam):
             covariance, basis = block.view(2, count, count).unbind()
             basis.diagonal().fill_(1.0)
             self._matrices.append(_Matrix(entry.offset, entry.size, covariance, basis))
+        # These are reused in every step, because short updates spend much of their time here.
+        self._rotated = torch.zeros_like(flat.parameters)
+        self._changes = torch.zeros_like(flat.parameters)
 
     def _update(self, parameters: Tensor, gradients: Tensor, part: slice, number: int, lr: float) -> None:
         matrices = [matrix for matrix in self._matrices if part.start <= matrix.offset < part.stop]
-        rotated = gradients.clone()
+        plain_spans = list(self._spans_between(matrices, part))
+        rotated = self._rotated[part]
+        for span in plain_spans:
+            rotated[span] = gradients[span]
         for matrix in matrices:
             gradient = matrix.of(gradients, part.start)
             if (number - 1) % self.COVARIANCE_PERIOD == 0:
@@ -237,12 +243,21 @@ class Soap(Adam):
             if (number - 1) % self.BASIS_PERIOD == 0:
                 self._improve_basis(matrix)
             torch.mm(gradient, matrix.basis, out=matrix.of(rotated, part.start))
-        changes = torch.zeros_like(parameters)
+        changes = self._changes[part].zero_()
         super()._update(changes, rotated, part, number, lr * min(1.0, number / self.WARM_UP))
         for matrix in matrices:
-            change = matrix.of(changes, part.start)
-            change.copy_(change @ matrix.basis.T)
-        parameters.add_(changes)
+            matrix.of(parameters, part.start).addmm_(matrix.of(changes, part.start), matrix.basis.T)
+        for span in plain_spans:
+            parameters[span].add_(changes[span])
+
+    @staticmethod
+    def _spans_between(matrices: Sequence[_Matrix], part: slice) -> Iterator[slice]:
+        """Yields the slices of ``part`` that get plain Adam, with indices that count from its start."""
+        start = 0
+        for matrix in matrices:
+            yield slice(start, matrix.offset - part.start)
+            start = matrix.offset - part.start + matrix.size
+        yield slice(start, None)
 
     def _improve_basis(self, matrix: _Matrix) -> None:
         """Makes one step of power iteration, and moves Adam's moments to the new basis."""

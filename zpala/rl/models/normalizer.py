@@ -12,6 +12,7 @@ they start with the parameters of one node.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import torch
@@ -121,7 +122,7 @@ class BackgroundSubtraction(ImageScaling):
 
     GAIN = 8.0
     RATE = 1e-3  # the weight of each rollout in the mean
-    SAMPLES = 16  # Successive frames are so similar that a subsample of about this size represents a rollout.
+    SAMPLES = 16  # Successive frames are so similar that a subsample of at most this size represents a rollout.
 
     def __init__(self, shape: Sequence[int]) -> None:
         super().__init__()
@@ -142,7 +143,7 @@ class BackgroundSubtraction(ImageScaling):
     def observe(self, images: Tensor, valid: Tensor) -> None:
         """Adds the ``images`` [B, C, H, W] where ``valid`` to the mean."""
         if not self.fixed:
-            stride = (len(images) // self.SAMPLES) | 1  # An even stride would miss environments.
+            stride = math.ceil(len(images) / self.SAMPLES) | 1  # An even stride would miss environments.
             weights = valid[::stride].float() / len(valid[::stride])
             self.weight.lerp_(weights.sum(), self.RATE)
             self.total.lerp_(torch.tensordot(weights, images[::stride].float(), dims=1).permute(1, 2, 0), self.RATE)
