@@ -60,6 +60,7 @@ class VirtualCluster:
         start_times: Start time of each process in seconds. By default, all start within the first 0.2 s.
         longest_pause_s: The longest pause of a process. Exchanges may stay one-sided that much longer.
         training: With these settings, every node has simulators and runs a ``Strategy``.
+        paced_by_updates: See ``ClusterSpec``.
     """
 
     def __init__(
@@ -86,7 +87,9 @@ class VirtualCluster:
         start_times: Iterable[float] | None = None,
         longest_pause_s: float = 20.0,
         training: Training | None = None,
+        paced_by_updates: bool = False,
     ) -> None:
+        self.paced_by_updates = paced_by_updates
         self.training = training
         self.shares_steps = training is not None and training.shares_steps
         self.disks = [Disk() for _ in range(size)]

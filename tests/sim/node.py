@@ -80,6 +80,7 @@ class SimulatedNode:
                 cluster.settings,
                 cluster.agreements[rank],
                 store=store,
+                paced_by_updates=cluster.paced_by_updates,
             ),
             goal=StopConditions(
                 cluster.budget,

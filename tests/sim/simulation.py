@@ -38,6 +38,7 @@ LOG_FAULT_EVERY_S = 2.0
 QUICK_SHARE = 0.125
 ROUNDS_EVERY = 4  # in one of this many seeds, the nodes share their steps
 OWN_ROLLOUTS_SEED = 1  # With this remainder, they run ``OwnRollouts``. In the other seeds, they have no simulators.
+PACED_SEED = 2  # With this remainder, updates pace the exchanges.
 QUICKER = 4.0  # quick seeds update this many times as often
 LONGEST_UPDATE = 20  # in periods; covers the slowest learner when a fault makes it ten times slower
 WATCH_EVERY_S = 0.5
@@ -144,6 +145,7 @@ class Simulation:
             start_times=[delay_s + rng.uniform(0.0, BOOT_S if late else 0.5) for delay_s in late_s],
             longest_pause_s=LONGEST_PAUSE_S,
             training=_random_training(size, rng, shares_steps) if shares_steps or has_own_rollouts else None,
+            paced_by_updates=scenario.seed % ROUNDS_EVERY == PACED_SEED,
         )
         self.faults[SKEWED_BOOT] += late
         if traced:

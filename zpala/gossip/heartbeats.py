@@ -292,6 +292,7 @@ class Heartbeats:
         self, node: LocalNodeState, known: ProcessTable, exchanges: ExchangeCoordinator, logs: ExperienceReplicator
     ) -> None:
         self.due_at = math.inf
+        self.live_nodes = 1  # the number of live nodes in the last view, including this one
         self._sent_urgent = _Urgent()
         self.announced: tuple[object, ...] = ()  # the ``LocalNodeState.announcement`` of the last heartbeat
         self._trained_until = -math.inf  # the time of the last heartbeat before the end of the run
@@ -350,6 +351,7 @@ class Heartbeats:
         counters = node.counters
         self._sent_urgent = self._urgent(now)
         live = [entry.rank for entry in self._detector.live(node.in_run(), now) if entry.phase in COMMITTED]
+        self.live_nodes = len(live) + 1
         averaged = [member for member in node.live_or_drained() if node.averaged_with(member, now)]
         episodes = known.episodes(now)
         view = ClusterView(

@@ -6,14 +6,17 @@ This module runs in the proxy thread. The module ``exchange`` carries the exchan
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 
 from zpala.gossip.exchange import CONNECTION, TIMEOUT, Exchange, ExchangeCoordinator
+from zpala.gossip.growing_batch import exchanges_per_update
 from zpala.gossip.membership import LocalNodeState, Member
 from zpala.gossip.phases import ACTIVE, ENDED
 from zpala.gossip.startup import Startup
 
 BURST_S = 1.0  # The rate limit is a token bucket, which saves unused CPU budget for at most this time.
 DEBT_S = 30.0  # The CPU cost of replies and urgent offers delays other offers by at most this time.
+CARRIED_EXCHANGES = 3.0  # At most this many missed or surplus exchanges count for later updates.
 NOT_NOW_S = 0.1  # The back-off of offers to a peer whose learner is behind or has not started.
 # The back-off of urgent offers to a peer without new parameters. It doubles up to the maximum.
 STALE_BACKOFF_FIRST_S = 0.002
@@ -24,17 +27,38 @@ AVOID_MAX_S = 30.0
 BAD_DATA = frozenset({"size", "checksum", "nonfinite", "norm"})
 
 
-class OfferRateLimit:
-    """Limits how often this node offers a peer to average parameters. Replies to peers are never delayed.
+class OfferPacing(ABC):
+    """Decides when this node may offer a peer to average parameters. Replies to peers are never delayed.
 
-    An offer requires that the learner has published new parameters, and that the proxy thread has used less than
-    ``max_share`` of a CPU core. An urgent offer, as for a waiting learner, requires neither. All offers wait for the
-    back-off after a declined offer.
+    An urgent offer, as for a waiting learner, waits only for the back-off after a declined offer.
     """
 
-    def __init__(self, max_share: float) -> None:
+    def __init__(self) -> None:
         self.has_new_snapshot = False  # whether the learner has published since the last accepted offer
         self.not_before = -math.inf  # the end of the back-off
+
+    def cost(self, seconds: float, now: float) -> None:  # noqa: B027 - optional
+        """Records that the proxy thread has used ``seconds`` of CPU time."""
+
+    def updated(self, updates: int, live_nodes: int) -> None:  # noqa: B027 - optional
+        """Records that the learner has made ``updates`` further updates."""
+
+    def averaged(self) -> None:  # noqa: B027 - optional
+        """Records a successful exchange, whichever node has offered it."""
+
+    def ready_at(self, urgent: bool) -> float:
+        """Returns the earliest time of the next offer to average; inf until the learner has made progress."""
+        return self.not_before if urgent else max(self.not_before, self._due_at())
+
+    @abstractmethod
+    def _due_at(self) -> float: ...
+
+
+class OfferRateLimit(OfferPacing):
+    """Allows one offer for each new snapshot, while the proxy thread uses less than ``max_share`` of a CPU core."""
+
+    def __init__(self, max_share: float) -> None:
+        super().__init__()
         self._max_share = max_share
         self._paid_at = -math.inf  # The time at which the CPU time used so far falls within ``max_share``.
 
@@ -42,11 +66,25 @@ class OfferRateLimit:
         paid_at = max(self._paid_at, now - BURST_S) + seconds / self._max_share
         self._paid_at = min(paid_at, now + DEBT_S)
 
-    def ready_at(self, urgent: bool) -> float:
-        """Returns the earliest time of the next offer to average; inf until the learner publishes new parameters."""
-        if urgent:
-            return self.not_before
-        return max(self.not_before, self._paid_at) if self.has_new_snapshot else math.inf
+    def _due_at(self) -> float:
+        return self._paid_at if self.has_new_snapshot else math.inf
+
+
+class ExchangeQuota(OfferPacing):
+    """Allows offers while this node has made fewer exchanges per update than ``growing_batch`` asks for."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._owed = 0.0  # This is negative if the node has made more exchanges than it needs.
+
+    def updated(self, updates: int, live_nodes: int) -> None:
+        self._owed = min(self._owed + updates * exchanges_per_update(live_nodes), CARRIED_EXCHANGES)
+
+    def averaged(self) -> None:
+        self._owed = max(self._owed - 1.0, -CARRIED_EXCHANGES)
+
+    def _due_at(self) -> float:
+        return -math.inf if self._owed > 0.0 else math.inf
 
 
 class PartnerSelector:
@@ -55,9 +93,11 @@ class PartnerSelector:
     After a failure, it backs off, quarantines the peer, or makes this node load the peer's training state.
     """
 
-    def __init__(self, node: LocalNodeState, exchanges: ExchangeCoordinator, startup: Startup) -> None:
+    def __init__(
+        self, node: LocalNodeState, exchanges: ExchangeCoordinator, startup: Startup, pacing: OfferPacing
+    ) -> None:
         self.due_at = math.inf  # The time to call ``offer`` again, if no event comes before.
-        self.pacing = OfferRateLimit(node.settings.max_share)
+        self.pacing = pacing
         self._node = node
         self._exchanges = exchanges
         self._startup = startup
@@ -91,7 +131,7 @@ class PartnerSelector:
         self._exchanges.offer(member, now)
 
     def _urgent_peers(self, possible: list[Member], draining: bool) -> list[Member]:
-        """Returns the peers in ``possible`` to average with at once, regardless of the limit on averaging's CPU time.
+        """Returns the peers in ``possible`` to average with at once, regardless of the pacing of offers.
 
         ``draining`` says whether this node has finished training, and is in the final averaging.
         """
@@ -136,6 +176,7 @@ class PartnerSelector:
 
     def _on_averaged(self, exchange: Exchange, started_here: bool, now: float) -> None:
         member = exchange.peer
+        self.pacing.averaged()
         member.averaged_at = now
         member.averaged_at_update = self._node.progress.updates
         member.strikes = 0

@@ -40,7 +40,7 @@ from zpala.gossip.heartbeats import Heartbeats, ProcessTable
 from zpala.gossip.hosts import HostList
 from zpala.gossip.membership import WARM_UPDATES, Liveness, LocalNodeState, Member, Membership
 from zpala.gossip.overlay_repair import OverlayRepair
-from zpala.gossip.partners import PartnerSelector
+from zpala.gossip.partners import ExchangeQuota, OfferRateLimit, PartnerSelector
 from zpala.gossip.phases import ENDED, EXITING, FINAL, LEARNING, Phase, PhaseTrigger
 from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions, TransferBuffers
 from zpala.gossip.session_handshake import SessionHandshakes
@@ -116,7 +116,8 @@ class Protocol:
         self._overlay_repair = OverlayRepair(
             node, cluster.topology, detector, self._sessions, self._exchanges, self._joiner
         )
-        self._partners = PartnerSelector(node, self._exchanges, self._startup)
+        pacing = ExchangeQuota() if cluster.paced_by_updates else OfferRateLimit(node.settings.max_share)
+        self._partners = PartnerSelector(node, self._exchanges, self._startup, pacing)
         self._logs = ExperienceReplicator(node, cluster.store or TransitionStore(1, 1))
         self._heartbeats = Heartbeats(node, known, self._exchanges, self._logs)
         self._shutdown = Shutdown(node, known, self._exchanges, self._heartbeats, self._shadow, goal)
@@ -552,6 +553,7 @@ class Protocol:
         # undo their progress.
         if progress.learns and not node.progress.learns and node.is_learning and node.settings.enabled:
             self._copy_leader(node.version - node.round.size // 2 if node.shares_steps else 0, self._now)
+        self._partners.pacing.updated(progress.updates - node.progress.updates, self._heartbeats.live_nodes)
         node.progress = progress
         self._known.set_own(progress.env_steps)
         self._shutdown.check_finish(self._now)

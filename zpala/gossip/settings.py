@@ -48,7 +48,8 @@ class GossipSettings(BaseModel):
         0.05,
         gt=0,
         le=1,
-        description=("Fraction of one CPU core that averaging may use, unless a node waits for new parameters."),
+        description="Fraction of one CPU core that averaging may use, unless a node waits for new parameters. "
+        "It has no effect if the batch grows with the nodes, as in the preset pala.",
     )
 
     @property

@@ -28,6 +28,7 @@ from zpala.gossip.messages import FINISH_REASONS, EndReason
 from zpala.gossip.protocol_arguments import ClusterSpec, StopConditions
 from zpala.gossip.settings import GossipSettings
 from zpala.node.loop.learner import Learner
+from zpala.node.loop.node_count_scaling import batch_grows
 from zpala.node.loop.peer_link import NodeGossipLink
 from zpala.node.reporting.console import Console
 from zpala.node.reporting.episode_length_check import EpisodeLengthCheck
@@ -318,6 +319,7 @@ class Node:
                 shortened(", ".join(versions)),
                 config.environment.start_limit_s,
                 self._log.store if self._strategy.SHARES_STEPS else None,
+                paced_by_updates=batch_grows(setup.run_config, setup.spec),
             ),
             StopConditions(config.run.total_env_steps, targets),
             replace(self._run.history, optimizer_steps=setup.algorithm.optimizer.steps, starts_anew=setup.starts_anew),

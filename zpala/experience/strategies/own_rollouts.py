@@ -2,6 +2,7 @@
 
 With 1/N of every batch and sqrt(N) times the learning rate, the average of N models makes the same optimiser steps as
 one node with the whole batch. ``gossip/learning_rate_factor.py`` estimates the factor from the models' distance.
+``gossip/growing_batch.py`` has the rule for a batch that grows with N.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ class LearningRateScaling(Protocol):
     """Adapts the learning rate to the number of nodes; see ``node/loop/node_count_scaling.py``."""
 
     def begin(self, link: GossipLink) -> float:
-        """Starts measuring how far local learning moves the parameters, and returns the learning rate's multiplier."""
+        """Returns the learning rate's multiplier. It is called after gossip averaging, and before local learning."""
 
     def end(self) -> None:
-        """Stops measuring how far local learning moves the parameters, before gossip averaging changes them."""
+        """Records the end of local learning, before gossip averaging changes the parameters."""
 
     def restart(self) -> None: ...
 

@@ -1,23 +1,30 @@
 """Adapts batch size and learning rate to the number of nodes, if each node learns only from its own rollouts.
 
-With ``algorithm.scale_with_nodes``, A2C and n-step Q-learning step fewer environments (``own_environments``), and
-``NodeCountScaling`` raises the learning rate. ``experience/strategies/own_rollouts.py`` gives the reason.
+With ``algorithm.scale_with_nodes``, A2C and n-step Q-learning step fewer environments (``own_environments``). If the
+run's batch grows with its nodes (``batch_grows``), ``GrowingBatchScaling`` sets the learning rate. Otherwise
+``NodeCountScaling`` does, also for the other algorithms. ``experience/strategies/own_rollouts.py`` gives the reason.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 
 import torch
 
 from zpala.config.sections import Config
 from zpala.experience.strategies.strategy import GossipLink
+from zpala.gossip import growing_batch
 from zpala.gossip.learning_rate_factor import LearningRateFactor
 from zpala.rl.algorithm_lookup import find_algorithm
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.spec import EnvironmentSpec
 
 SAMPLE = 16_384  # number of parameters whose movement is measured, evenly spread over the vector
+EXCHANGE_SMOOTHING = 0.05  # the weight of the newest update in the moving average of the exchanges per update
+REPORT_UPDATES = 200  # The log judges the exchanges per update over this number of updates.
+
+_log = logging.getLogger(__name__)
 
 
 def scales_with_nodes(config: Config) -> bool:
@@ -25,24 +32,111 @@ def scales_with_nodes(config: Config) -> bool:
     return config.gossip.enabled and bool(getattr(config.algorithm, "scale_with_nodes", False))
 
 
+def _makes_one_step(config: Config) -> bool:
+    return find_algorithm(config.algorithm.name).CAPABILITIES.one_step
+
+
+def _divides_environments(config: Config, spec: EnvironmentSpec) -> bool:
+    # With fast environments and a small network, fewer environments hardly shorten an update.
+    are_slow = bool(config.environment.worker_count or spec.images)
+    return scales_with_nodes(config) and _makes_one_step(config) and are_slow
+
+
+def batch_grows(config: Config, spec: EnvironmentSpec) -> bool:
+    """Returns whether the run follows the rule of ``gossip/growing_batch.py``, instead of keeping one node's batch.
+
+    The rule was measured only with SOAP, whose preconditioning lets it gain from larger batches.
+    """
+    return _divides_environments(config, spec) and config.algorithm.optimizer == "soap"
+
+
 def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: int) -> int:
     """Returns the number of environments that this node steps in a run of ``nodes`` nodes.
 
-    The nodes divide ``num_envs`` among them if the algorithm makes one optimiser step per rollout, and the environments
-    run in worker processes or have image observations. A node keeps at least as many environments as it can step in
-    parallel. ``environment.workers`` must already be resolved to a number.
+    The nodes divide the run's batch among them if the algorithm makes one optimiser step per rollout, and the
+    environments run in worker processes or have image observations. A node keeps at least as many environments as it
+    can step in parallel. ``environment.workers`` must already be resolved to a number.
     """
     num_envs = config.environment.num_envs
-    workers = config.environment.worker_count
-    if not scales_with_nodes(config) or getattr(config.algorithm, "scale_with_nodes", None) == "lr":
+    if not _divides_environments(config, spec):
         return num_envs
-    if not find_algorithm(config.algorithm.name).CAPABILITIES.one_step:
-        return num_envs
-    # With fast environments and a small network, fewer environments hardly shorten an update.
-    if not (workers or spec.images):
-        return num_envs
-    parallel = min(workers or cores, num_envs)
+    parallel = min(config.environment.worker_count or cores, num_envs)
+    if batch_grows(config, spec):
+        return max(growing_batch.environments_per_node(num_envs, nodes), parallel)
     return max(math.ceil(num_envs / nodes), parallel)
+
+
+def describe_scaling(config: Config, spec: EnvironmentSpec, nodes: int, own_envs: int) -> list[str]:
+    """Returns a line on the learning rate and the averaging of a node with ``own_envs`` environments, if they scale."""
+    if nodes == 1 or not (scales_with_nodes(config) and _makes_one_step(config)):
+        return []
+    if batch_grows(config, spec):
+        exchanges = growing_batch.exchanges_per_update(nodes)
+        factor = growing_batch.learning_rate_factor(nodes, own_envs / config.environment.num_envs, exchanges)
+        averaging = f"aims at {exchanges:.2g} exchange(s) per update"
+    else:
+        factor = math.sqrt(nodes)
+        averaging = "averages as often as gossip.max_share allows"
+    return [f"with {nodes} nodes, this node multiplies the learning rate by up to {factor:.2g}, and {averaging}"]
+
+
+class GrowingBatchScaling:
+    """Sets the learning rate's multiplier by the live nodes and the exchanges per update, and warns if those are few.
+
+    This node has the fraction ``environment_share`` of ``num_envs``. The gradient clipping threshold is the configured
+    ``max_grad_norm`` times the number of live nodes.
+    """
+
+    def __init__(self, algorithm: Algorithm, environment_share: float) -> None:
+        self._algorithm = algorithm
+        self._environment_share = environment_share
+        self._nodes = 1
+        self._recent_exchanges = 0.0  # a moving average per update, which starts at 0 so that the rate rises gradually
+        # These two count since the last report, or since the number of live nodes has changed.
+        self._updates = 0
+        self._exchanges = 0
+        self._has_warned = False
+
+    def begin(self, link: GossipLink) -> float:
+        """Counts the exchanges since the last update, and returns the multiplier of the next update's learning rate."""
+        if (nodes := link.view.live + 1) != self._nodes:
+            self._nodes = nodes
+            self._algorithm.max_grad_norm.fill_(nodes * self._algorithm.settings.max_grad_norm)
+            self._updates = self._exchanges = 0
+        self._recent_exchanges += EXCHANGE_SMOOTHING * (len(link.applied) - self._recent_exchanges)
+        self._exchanges += len(link.applied)
+        return self._factor(self._recent_exchanges)
+
+    def end(self) -> None:
+        self._updates += 1
+        if self._updates == REPORT_UPDATES:
+            self._report(self._exchanges / self._updates)
+            self._updates = self._exchanges = 0
+
+    def restart(self) -> None:
+        """Does nothing, because the multiplier doesn't depend on the model."""
+
+    def _factor(self, exchanges: float) -> float:
+        return growing_batch.learning_rate_factor(self._nodes, self._environment_share, exchanges)
+
+    def _report(self, achieved: float) -> None:
+        """Logs when too few exchanges begin to cost a quarter of the learning rate, and when they cease to."""
+        wanted = growing_batch.exchanges_per_update(self._nodes)
+        factor = self._factor(achieved)
+        full_factor = self._factor(wanted)
+        if factor < 0.75 * full_factor and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "this node averages %.2g times per update instead of %.2g, so it multiplies the learning rate by only "
+                "%.2g instead of %.2g. If gossip/exchange_ms_p50 exceeds the time of an update, use a faster network",
+                achieved,
+                wanted,
+                factor,
+                full_factor,
+            )
+        elif factor > 0.9 * full_factor and self._has_warned:
+            self._has_warned = False
+            _log.info("too few exchanges no longer limit this node's learning rate")
 
 
 class NodeCountScaling:

@@ -20,7 +20,7 @@ from zpala.environments.stepping.preflight import WORKER_BYTES, PreflightResult
 from zpala.errors import ConfigError, Error
 from zpala.gossip.hosts import HostList
 from zpala.node.callbacks import CallbackRunner
-from zpala.node.loop.node_count_scaling import own_environments
+from zpala.node.loop.node_count_scaling import describe_scaling, own_environments
 from zpala.node.reporting.liveness_probe import LivenessProbe
 from zpala.node.setup.build import NODE_BYTES, check_memory, create_algorithm, describe_controller
 from zpala.node.setup.experience_log import read_earlier_runs
@@ -175,6 +175,8 @@ class NodeSetup:
         is_given = requested.node.num_envs or host.num_envs or requested.environment.cores
         if is_given or num_envs < requested.environment.num_envs:
             _log.info("%s: this node steps %d environment(s)", name, num_envs)
+        for line in describe_scaling(self.run_config, spec, len(self.peers.hosts), num_envs):
+            _log.info("%s: %s", name, line)
         _log.info("%s: observations: %s; network: %s", name, spec.observation(), network.describe())
         for line in describe_flattened_images(requested, spec):
             _log.info("%s: %s", name, line)

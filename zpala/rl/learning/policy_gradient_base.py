@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from functools import cached_property
-from typing import Literal, NamedTuple, cast
+from typing import NamedTuple, cast
 
 import torch
 from pydantic import Field
@@ -66,10 +66,8 @@ class PolicyGradientSettings(AlgorithmSettings):
         description="Divide rewards by a multiple of their running root mean square, so that their unit doesn't "
         "matter. Reported returns stay raw.",
     )
-    scale_with_nodes: bool | Literal["lr"] = Field(
-        True,
-        description="Divide the run among the live nodes, and increase lr with their number. "
-        "lr: only increase lr, so that each node brings num_envs environments.",
+    scale_with_nodes: bool = Field(
+        True, description="Divide the run among the live nodes, and increase lr with their number."
     )
 
 
