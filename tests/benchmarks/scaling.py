@@ -1,0 +1,341 @@
+"""Measures how much sooner more nodes learn, on a machine with fewer cores than nodes.
+
+    python -m tests.benchmarks.scaling speed-up    # 1, 4 and 16 nodes on three games, and further arms on Breakout
+    python -m tests.benchmarks.scaling atari-5     # 16 nodes with sticky actions, 2.5 million env_steps
+    python -m tests.benchmarks.scaling qbert       # 16 nodes, 10 million env_steps
+    python -m tests.benchmarks.scaling minatar     # 1, 4 and 8 nodes, with and without the rule (pip install minatar)
+    python -m tests.benchmarks.scaling speed-up --only Breakout-16 --seeds 1 --env-steps 100000
+
+Each arm first times two nodes with the settings of all its nodes, on a core each, over a link of limited bandwidth.
+That needs Linux with ``unshare`` and ``tc``, and an idle machine. Then all nodes train, with no more exchanges per
+update than the pair had, or than the protocol's simulator gives them. The first node's checkpoints play new episodes
+with sampled actions. The estimated time is the env_steps per node, divided by the speed of a node of the pair.
+
+Results are appended to the data file, and those that it has are not repeated. An interrupted run is resumed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import statistics
+import subprocess
+import tempfile
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
+from itertools import pairwise
+from pathlib import Path
+
+import zpala
+from tests.benchmarks import papers
+from tests.benchmarks.nodes import Row
+from tests.benchmarks.results import Result, append_result, markdown_table, number, read_results, select, source_commit
+from tests.benchmarks.same_run import COLOURS
+from tests.end_to_end.processes import ZPALA
+from tests.sim.cluster import NUMEL, VirtualCluster
+from zpala.gossip import growing_batch
+from zpala.results.atari_scores import ATARI_5, summarise
+from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
+from zpala.runs.metrics_log import read_rows
+
+CALLBACK = Path(__file__).with_name("scaling_callback.py")
+NUM_ENVS = 16
+NUM_STEPS = 5
+BASELINE_ENV_STEPS = 600_000
+WARM_UP_UPDATES = 50
+TIMED_UPDATES = 400
+SIMULATED_UPDATES = 200
+IDLE_CPU_SHARE = 0.85  # A timed node that got less of its core has shared it, so its speed doesn't count.
+# On crowded cores, short timeouts would declare healthy nodes dead.
+SETTINGS = ("node.threads=1", "gossip.dead_s=30", "gossip.exchange_timeout_s=60", "gossip.start_timeout_s=900")
+LEARNERS = {
+    "a2c": "--preset pala",
+    "nstep_q": "--algorithm nstep_q --num-envs 16 --set algorithm.optimizer=soap --set network.name=small_cnn",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Arm:
+    """The runs that differ only in their seeds. They end after ``env_steps`` of all nodes, of a longer ``budget``.
+
+    Without ``has_rule``, each node keeps all its games, and the factor of its learning rate is measured.
+    """
+
+    game: str
+    env: str
+    nodes: int
+    env_steps: int
+    budget: int = 2_500_000
+    learner: str = "a2c"
+    has_rule: bool = True
+    link_mbit: int = 1000
+    checkpoints: int = 8
+
+    @property
+    def name(self) -> str:
+        words = [self.game, str(self.nodes)]
+        if self.learner != "a2c":
+            words.append(self.learner)
+        if not self.has_rule:
+            words.append("without-rule")
+        if self.link_mbit != 1000:
+            words.append(f"{self.link_mbit}mbit")
+        return "-".join(words)
+
+    @property
+    def own_envs(self) -> int:
+        return growing_batch.environments_per_node(NUM_ENVS, self.nodes) if self.has_rule else NUM_ENVS
+
+    def options(self, nodes: int, exchanges: float | None, core_claims: str = "") -> str:
+        """Returns the options of ``zpala launch`` for ``nodes`` of this arm's nodes."""
+        arguments = (self.env_steps / self.budget, self.checkpoints, exchanges, not self.has_rule, core_claims)
+        settings = " ".join(f"--set {setting}" for setting in (*SETTINGS, f"node.num_envs={self.own_envs}"))
+        callback = f"{CALLBACK}:Overrides({','.join(map(repr, arguments))})"
+        run = f"--env {self.env} -n {nodes} --workers 0 --total-env-steps {self.budget}"
+        return f"{LEARNERS[self.learner]} {run} {settings} --callback {callback}"
+
+
+def atari(game: str, nodes: int) -> Arm:
+    """Returns an arm that has some more env_steps than it should need to reach the return of one node."""
+    return Arm(game, f"{game}NoFrameskip-v4", nodes, int(round(BASELINE_ENV_STEPS * nodes**0.25, -4)))
+
+
+ATARI_5_GAMES = {rom: rom.title().replace("_", "") for rom in ATARI_5}
+TASKS = {
+    "speed-up": [
+        *(atari(game, nodes) for game in ("Breakout", "Pong", "Seaquest") for nodes in (1, 4, 16)),
+        replace(atari("Breakout", 16), has_rule=False, env_steps=2_400_000),
+        atari("Breakout", 32),
+        replace(atari("Breakout", 16), link_mbit=100),
+    ],
+    "atari-5": [
+        Arm(f"sticky-{game}", f"ALE/{game}-v5", 16, 2_500_000, checkpoints=0) for game in ATARI_5_GAMES.values()
+    ],
+    "qbert": [Arm("Qbert", "QbertNoFrameskip-v4", 16, 10_000_000, budget=10_000_000, checkpoints=0)],
+    "minatar": [
+        Arm("MinAtar", "MinAtar/SpaceInvaders-v1", nodes, 300_000, 1_000_000, learner, has_rule)
+        for learner in LEARNERS
+        for nodes in (1, 4, 8)
+        for has_rule in (True, False)
+        if has_rule or nodes > 1
+    ],
+}
+
+
+# ---- measuring -------------------------------------------------------------------------------------------------------
+
+
+def training_rows(node: Path) -> list[Row]:
+    """Returns a node's metrics without the last row, which includes the final averaging."""
+    return list(read_rows(node / "metrics.jsonl"))[:-1]
+
+
+def growth(rows: Sequence[Row], counter: str) -> float:
+    """Returns by how much a counter has grown, although a resume resets it."""
+    return math.fsum(max(0, row[counter] - last[counter]) for last, row in pairwise(rows))
+
+
+def time_pair(arm: Arm) -> Result:
+    """Returns the speed and the exchanges of a node, in a run of two with the arm's settings, or alone in its arm."""
+    nodes = min(arm.nodes, 2)
+    env_steps = nodes * (WARM_UP_UPDATES + TIMED_UPDATES) * arm.own_envs * NUM_STEPS
+    exchanges = growing_batch.exchanges_per_update(arm.nodes) if arm.has_rule else None
+    # The two models of an exchange travel one after the other, so one queue for both directions costs no time.
+    link = f"ip link set lo up && tc qdisc add dev lo root tbf rate {arm.link_mbit}mbit burst 70kb latency 1s"
+    with tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder:
+        options = replace(arm, env_steps=env_steps, checkpoints=0).options(nodes, exchanges, folder).split()
+        launch = [*ZPALA, "launch", *options, "--set", "run.log_interval_s=1", "--run-dir", f"{folder}/run"]
+        subprocess.run(["unshare", "-rn", "sh", "-c", f'{link} && exec "$@"', "sh", *launch], check=True)
+        rows = [row for row in training_rows(Path(folder, "run/nodes/n0")) if row["updates"] >= WARM_UP_UPDATES]
+    names = ("time_s", "env_steps", "updates", "gossip/exchanges")
+    seconds, steps, updates, exchanged = (growth(rows, name) for name in names)
+    return {
+        "env_steps_per_s": round(steps / seconds, 1),
+        "update_s": round(seconds / updates, 5),
+        "exchange_s": round(rows[-1].get("gossip/exchange_ms_p50", 0.0) / 1000, 5),
+        "exchanges_per_update": round(exchanged / updates, 3),
+        "cpu_share": round(statistics.mean(row["system/cpu_share"] for row in rows[1:]), 3),
+    }
+
+
+def simulated_exchanges(nodes: int, update_s: float, exchange_s: float) -> float:
+    """Returns the exchanges per update of ``nodes`` simulated nodes, whose updates and exchanges take these times."""
+    bandwidth = 2 * 4 * NUMEL / exchange_s
+    cluster = VirtualCluster(
+        nodes, periods=update_s, bandwidth=bandwidth, latency_s=(1e-4, 2e-4), send_s=(0.0, 0.0), paced_by_updates=True
+    )
+    cluster.run(60.0, cluster.all_started)
+    cluster.run(SIMULATED_UPDATES * update_s)
+    exchanges: float = sum(node.protocol.metrics()["applied"] for node in cluster.nodes)
+    return exchanges / sum(node.learner.updates for node in cluster.nodes)
+
+
+def evaluation_return(checkpoint: Path, episodes: int) -> list[float]:
+    """Returns the mean return of new episodes, and its standard error."""
+    (score,) = zpala.evaluate(checkpoint, episodes=episodes, stochastic=True).scores
+    return [round(score.mean, 2), round(score.std / math.sqrt(episodes), 2)]
+
+
+def train(arm: Arm, seed: int, timing: Result, folder: Path, episodes: int) -> Result:
+    """Makes or resumes one run. Its curve has the env_steps per node, the evaluation return and its standard error."""
+    cap = timing["exchanges_per_update"]
+    if arm.nodes > 1:
+        cap = round(min(cap, simulated_exchanges(arm.nodes, timing["update_s"], timing["exchange_s"])), 3)
+    directory = folder / f"{arm.name}-{arm.env_steps}-seed{seed}"
+    if not papers.is_over(directory, None):
+        papers.train(papers.Run(f"{arm.options(arm.nodes, cap)} --seed {seed}"), directory, None)
+    first_node = directory / "nodes/n0"
+    paths = [path for path in checkpoint_paths(first_node / "checkpoints") if not path.name.startswith("final")]
+    by_env_steps = {load_checkpoint(path).summary.cluster_env_steps // arm.nodes: path for path in paths}
+    rows = papers.kept_rows(directory)
+    nodes = [training_rows(node) for node in directory.glob("nodes/*")]
+    exchanges = sum(growth(node, "gossip/exchanges") for node in nodes) / sum(growth(node, "updates") for node in nodes)
+    return {
+        "seed": seed,
+        "episodes": episodes,
+        "exchanges_cap": cap,
+        "exchanges_per_update": round(exchanges, 3),
+        "lr_factor": round(statistics.median(row.get("gossip/step_factor", 1.0) for row in rows), 2),
+        "curve": [[steps, *evaluation_return(path, episodes)] for steps, path in sorted(by_env_steps.items())],
+        "after_final_averaging": evaluation_return(first_node, episodes),
+    }
+
+
+def measure(arm: Arm, seed: int, data: Path, folder: Path, episodes: int) -> None:
+    """Appends the arm's timing and its run to ``data``, unless it has them. A timing on a busy machine is repeated."""
+    stored = read_results(data)
+    timings = select(stored, kind="timing", name=arm.name)
+    if not timings or timings[-1]["cpu_share"] < IDLE_CPU_SHARE:
+        timings.append({"kind": "timing", "name": arm.name, "commit": source_commit(), **time_pair(arm)})
+        append_result(data, timings[-1])
+    if not select(stored, kind="run", name=arm.name, env_steps=arm.env_steps, seed=seed):
+        run = {"kind": "run", "name": arm.name, "commit": source_commit(), **asdict(arm)}
+        append_result(data, run | train(arm, seed, timings[-1], folder, episodes))
+
+
+# ---- reporting -------------------------------------------------------------------------------------------------------
+
+
+def speed_of(results: Sequence[Result], name: str) -> float | None:
+    """Returns the env_steps per second of one node of the arm ``name``, if it was timed on an idle machine."""
+    timings = [row for row in select(results, kind="timing", name=name) if row["cpu_share"] >= IDLE_CPU_SHARE]
+    return timings[-1]["env_steps_per_s"] if timings else None
+
+
+def longest_runs(results: Sequence[Result], **fields: object) -> list[Result]:
+    """Returns the runs with these ``fields``, without trials that are shorter than another run of their arm."""
+    runs = select(results, kind="run", **fields)
+    return [run for run in runs if run["env_steps"] == max(row["env_steps"] for row in select(runs, name=run["name"]))]
+
+
+def env_steps_until(curve: Sequence[Sequence[float]], level: float) -> float:
+    """Returns the env_steps at which a curve first reaches ``level``, by linear interpolation, or inf."""
+    if curve and curve[0][1] >= level:
+        return curve[0][0]
+    for (steps, value, _), (next_steps, next_value, _) in pairwise(curve):
+        if next_value >= level:
+            return steps + (next_steps - steps) * (level - value) / (next_value - value)
+    return math.inf
+
+
+def speed_ups(results: Sequence[Result], runs: Sequence[Result]) -> list[str]:
+    """Returns how many times fewer env_steps per node, and less time, ``runs`` need for one node's last return."""
+    baseline = longest_runs(results, game=runs[0]["game"], learner=runs[0]["learner"], nodes=1)
+    if not baseline or runs[0]["nodes"] == 1:
+        return ["", ""]
+    level = statistics.mean(run["curve"][-1][1] for run in baseline)
+    alone, together = (
+        statistics.median(min(env_steps_until(run["curve"], level), limit) for run in group)
+        for group, limit in ((baseline, baseline[0]["env_steps"]), (runs, math.inf))
+    )
+    if math.isinf(together):
+        return ["not reached", ""]
+    speed = speed_of(results, runs[0]["name"])
+    speed_alone = speed_of(results, baseline[0]["name"])
+    less_time = f"{alone / together * speed / speed_alone:.1f}" if speed and speed_alone else ""
+    return [f"{alone / together:.1f}", less_time]
+
+
+def table(results: Sequence[Result]) -> str:
+    """Returns a row for each arm, with the medians of its seeds."""
+    rows = []
+    for name in dict.fromkeys(run["name"] for run in select(results, kind="run")):
+        runs = longest_runs(results, name=name)
+        speed = speed_of(results, name)
+        cells = [
+            name,
+            len(runs),
+            f"{runs[0]['env_steps'] // runs[0]['nodes']:,}",
+            f"{statistics.median(run['exchanges_per_update'] for run in runs):.2f}",
+            number(speed) if speed else "",
+            number(statistics.median(run["after_final_averaging"][0] for run in runs)),
+        ]
+        rows.append([*cells, *speed_ups(results, runs)])
+    headings = ["game and nodes", "seeds", "env_steps per node", "exchanges per update", "env_steps/s per node"]
+    return markdown_table([*headings, "final return", "times fewer env_steps", "times less time"], rows)
+
+
+def atari_5(results: Sequence[Result]) -> float | None:
+    """Returns the Atari-5 score in percent, if all five games have runs."""
+    returns = {
+        rom: statistics.mean(run["after_final_averaging"][0] for run in runs)
+        for rom, game in ATARI_5_GAMES.items()
+        if (runs := longest_runs(results, game=f"sticky-{game}"))
+    }
+    score = summarise(returns).get("Atari-5")
+    return None if score is None else 100 * score
+
+
+def draw(results: Sequence[Result], picture: Path) -> None:
+    """Draws the evaluation returns of 1, 4 and 16 nodes over the estimated time, in a panel for each game."""
+    from matplotlib.figure import Figure
+
+    colours = dict(zip((1, 4, 16), COLOURS, strict=False))
+    runs = longest_runs(results, has_rule=True, link_mbit=1000, learner="a2c")
+    runs = [run for run in runs if run["curve"] and run["nodes"] in colours and speed_of(results, run["name"])]
+    games = list(dict.fromkeys(run["game"] for run in runs))
+    if not games:
+        return
+    figure = Figure(figsize=(max(5.0, 3.2 * len(games)), 3.4), dpi=100, layout="constrained")
+    for game, axes in zip(games, figure.subplots(1, len(games), squeeze=False).flat, strict=True):
+        lines = {}
+        for run in sorted(select(runs, game=game), key=lambda run: run["nodes"]):
+            minutes = [steps / speed_of(results, run["name"]) / 60 for steps, _, _ in run["curve"]]
+            returns = [value for _, value, _ in run["curve"]]
+            (lines[str(run["nodes"])],) = axes.plot(minutes, returns, ".-", color=colours[run["nodes"]])
+        axes.set(title=game, xlabel="estimated minutes", ylabel="evaluation return", xlim=(0, None))
+        axes.legend(lines.values(), lines.keys(), title="nodes", frameon=False)
+        axes.grid(visible=True, linewidth=0.5, alpha=0.4)
+        axes.spines[["top", "right"]].set_visible(False)
+    method = "Time is env_steps per node, divided by the speed of two\nsuch nodes with a core each and a 1 Gbit/s link."
+    figure.supxlabel(method, fontsize="small")
+    figure.savefig(picture, metadata={"Software": None})
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("task", choices=TASKS)
+    parser.add_argument("--only", nargs="+", metavar="ARM", help="run only these arms, such as Breakout-16")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[1001, 1002])
+    parser.add_argument("--env-steps", type=int, help="end each run after N env_steps of all nodes, with its schedule")
+    parser.add_argument("--checkpoints", type=int, help="number of evaluated checkpoints of each run")
+    parser.add_argument("--episodes", type=int, default=30, help="new episodes that each checkpoint plays")
+    parser.add_argument("--runs", type=Path, default=Path("runs"), help="folder of the run directories")
+    parser.add_argument("--data", type=Path, default=Path("scaling.jsonl"), help="the picture is written beside it")
+    options = parser.parse_args(arguments)
+    arms = {arm.name: arm for arm in TASKS[options.task]}
+    if unknown := set(options.only or ()) - arms.keys():
+        parser.error(f"--only {unknown.pop()}: the arms of {options.task} are {', '.join(arms)}")
+    changes = {name: value for name in ("env_steps", "checkpoints") if (value := getattr(options, name))}
+    for seed in options.seeds:
+        for name in options.only or arms:
+            measure(replace(arms[name], **changes), seed, options.data, options.runs, options.episodes)
+    results = read_results(options.data)
+    print(table(results))
+    if (score := atari_5(results)) is not None:
+        print(f"Atari-5: {score:.1f}")
+    draw(results, options.data.with_suffix(".png"))
+
+
+if __name__ == "__main__":
+    main()
