@@ -1,6 +1,7 @@
-"""Measures what the lock and the averaging contribute, with four nodes of which one is four times slower.
+"""Measures what the lock and the averaging contribute, if a quarter of the nodes is four times slower.
 
     taskset -c 0 python -m tests.benchmarks.lock_and_averaging --seeds 1 2 3 4 5
+    taskset -c 0 python -m tests.benchmarks.lock_and_averaging --nodes 16 --env-steps 332800 --seeds 1 2 3
 
 Real nodes learn MinAtar's Space Invaders with A2C (pip install minatar). The lock is ``gossip.max_staleness``.
 Every node's last model then plays new episodes. Runs are appended to the data file, and those that it has already are
@@ -24,9 +25,9 @@ from tests.benchmarks.results import Result, append_result, markdown_table, read
 from zpala.errors import ExitCode
 
 HERE = Path(__file__).resolve().parent
-NODES = 4
+GROUP = 4  # One node of each group is slow.
 SLOWNESS = 4
-UPDATES_PER_SLOW_UPDATE = (NODES - 1) * SLOWNESS + 1  # counts the updates of all nodes
+UPDATES_PER_SLOW_UPDATE = (GROUP - 1) * SLOWNESS + 1  # counts the updates of one group
 ENV_STEPS_PER_UPDATE = 16  # as in minatar.toml
 ARMS = {
     "lock and averaging": "gossip.max_staleness=1",
@@ -38,8 +39,6 @@ SETTINGS = (
     "run.log_interval_s=2",
     # Otherwise the nodes that average would have another learning rate and batch than those that don't.
     "algorithm.scale_with_nodes=false",
-    # The default is 5 % of a core for each node, but these four nodes share one core.
-    "gossip.max_share=0.0125",
     # On a busy machine, short time limits would open the lock.
     "gossip.dead_s=120",
     "gossip.exchange_timeout_s=120",
@@ -50,11 +49,12 @@ SETTINGS = (
 class Pace(zpala.Callback):
     """Slows a node down, and stops it once all nodes together have made ``updates`` updates.
 
-    Every update appends a byte to the file ``ledger``. The slow node follows that count instead of the clock, so it is
+    Every update appends a byte to the file ``ledger``. A slow node follows that count instead of the clock, so it is
     four times slower under any load.
     """
 
-    def __init__(self, ledger: str, updates: int, is_slow: bool) -> None:
+    def __init__(self, ledger: str, updates: int, groups: int, is_slow: bool) -> None:
+        self._groups = groups
         self._ledger = Path(ledger)
         self._last_update = updates
         self._is_slow = is_slow
@@ -64,7 +64,7 @@ class Pace(zpala.Callback):
         with self._ledger.open("ab") as file:
             file.write(b".")
         self._own_updates += 1
-        due_at = min(self._own_updates * UPDATES_PER_SLOW_UPDATE, self._last_update)
+        due_at = min(self._own_updates * self._groups * UPDATES_PER_SLOW_UPDATE, self._last_update)
         while self._is_slow and self._ledger.stat().st_size < due_at:
             time.sleep(0.01)
         if self._ledger.stat().st_size >= self._last_update:
@@ -83,13 +83,17 @@ def counters(rows: Sequence[Row]) -> dict[str, float]:
     }
 
 
-def train(arm: str, seed: int, env_steps: int, episodes: int) -> Result:
+def train(arm: str, count: int, seed: int, env_steps: int, episodes: int) -> Result:
     """Makes one run. Returns each node's counters, its return in new episodes, and its distance from the average."""
     options = [HERE / "minatar.toml", "--env", "MinAtar/SpaceInvaders-v1", "--workers", 0, "--seed", seed]
     options += [f"--set={setting}" for setting in (*SETTINGS, ARMS[arm])]
-    with LocalNodes([""] * NODES) as nodes:
-        for rank in range(NODES):
-            arguments = f"'{nodes.folder}/ledger', {env_steps // ENV_STEPS_PER_UPDATE}, {rank == NODES - 1}"
+    # The default is 5 % of a core for each node, but these nodes share one core.
+    options.append(f"--set=gossip.max_share={0.05 / count}")
+    groups = count // GROUP
+    updates = env_steps // ENV_STEPS_PER_UPDATE
+    with LocalNodes([""] * count) as nodes:
+        for rank in range(count):
+            arguments = f"'{nodes.folder}/ledger', {updates}, {groups}, {rank >= count - groups}"
             nodes.start(rank, *options, "--callback", f"{__file__}:Pace({arguments})")
         while nodes.running:
             time.sleep(POLL_S)
@@ -98,6 +102,7 @@ def train(arm: str, seed: int, env_steps: int, episodes: int) -> Result:
                 if not node.running() and nodes.running.pop(rank).end() != ExitCode.STOPPED:
                     raise RuntimeError(f"a node has failed:\n{node.text}")
         *scores, average = zpala.evaluate(nodes.folder / "run", episodes=episodes, stochastic=True).scores
+        scores.sort(key=lambda score: int(score.node.removeprefix("n")))
         results = [
             {"return": round(score.mean, 2), "distance": round(score.distance, 5), **counters(nodes.rows(rank))}
             for rank, score in enumerate(scores)
@@ -120,11 +125,12 @@ def table(results: Sequence[Result]) -> str:
         runs = [result["nodes"] for result in results if result["arm"] == arm]
         # Each array has the shape [seeds, nodes].
         values = {name: np.array([[node[name] for node in nodes] for nodes in runs]) for name in runs[0][0]}
-        fast_returns = values["return"][:, :-1].mean(axis=1)
+        slow = len(runs[0]) // GROUP
+        fast_returns = values["return"][:, :-slow].mean(axis=1)
         cells = (
             arm,
             mean_and_error(fast_returns.tolist()),
-            mean_and_error(values["return"][:, -1].tolist()),
+            mean_and_error(values["return"][:, -slow:].mean(axis=1).tolist()),
             f"{100 * values['distance'].mean():.2f} %",
         )
         rows.append(cells)
@@ -140,6 +146,7 @@ def mean_and_error(values: Sequence[float]) -> str:
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3, 4, 5])
+    parser.add_argument("--nodes", type=int, choices=(4, 8, 16, 32), default=4)
     parser.add_argument("--env-steps", type=int, default=83_200, help="budget of all nodes together")
     parser.add_argument("--episodes", type=int, default=50, help="new episodes that each model plays")
     parser.add_argument("--data", type=Path, default=Path("lock-and-averaging.jsonl"))
@@ -148,11 +155,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
         (result["arm"], result["seed"]): result
         for result in read_results(options.data)
         if (result["env_steps"], result["episodes"]) == (options.env_steps, options.episodes)
+        and len(result["nodes"]) == options.nodes
     }
     wanted = [(arm, seed) for seed in options.seeds for arm in ARMS]
     for arm, seed in wanted:
         if (arm, seed) not in stored:
-            stored[arm, seed] = train(arm, seed, options.env_steps, options.episodes)
+            stored[arm, seed] = train(arm, options.nodes, seed, options.env_steps, options.episodes)
             append_result(options.data, stored[arm, seed])
     print(table([stored[key] for key in wanted]))
 

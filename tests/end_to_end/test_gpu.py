@@ -81,6 +81,7 @@ def test_a2c_plays_atari_with_two_actors_and_averages_with_a_peer_on_the_cpu(gpu
     assert peer.end() == ExitCode.FINISHED, peer.text
     assert "actors: 2" in node.text
     assert "actors: 1" in peer.text
+    assert "aims at 0.35 exchange(s) per update" in node.text
     model = load_checkpoint(processes.folder / "run/nodes/n1").model
     (bias,) = (model[name] for name in model if name.endswith("value.bias"))
     assert abs(bias.item()) > 1e-12, "it begins at 0, and the peer's own learning rate can't move it"

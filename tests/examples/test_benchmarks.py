@@ -13,8 +13,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.benchmarks import allreduce, libraries, pages, papers, same_run, sb3, stopwatch
-from tests.benchmarks.results import RESULTS, read_results
+from tests.benchmarks import allreduce, libraries, pages, papers, same_run, sb3, scaling, stopwatch
+from tests.benchmarks.results import RESULTS, Result, read_results
 from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
@@ -122,6 +122,28 @@ def test_the_presets_are_compared_at_the_cpu_time_of_the_shorter_run() -> None:
     assert "| Pong | 2.0 ± 1.0 | 2.0 ± 1.0 | 1.00 | 4.00 | 8.0 | 2.0 |" in lines
     assert "| Qbert | 2.0 ± 1.0 |  | 1.00 |  |  |  |" in lines
     assert not any("Seaquest" in line for line in lines)
+
+
+@pytest.mark.slow
+def test_a_run_of_the_scaling_benchmark_evaluates_its_checkpoints(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(scaling.LEARNERS, "a2c", "--preset cartpole --set run.log_interval_s=0.001")
+    arm = scaling.Arm("CartPole", "CartPole-v1", nodes=1, env_steps=4096, budget=2**20, checkpoints=2)
+    run = scaling.train(arm, 1, {"exchanges_per_update": 0.0}, tmp_path, episodes=2)
+    assert [env_steps for env_steps, _, _ in run["curve"]] == pytest.approx([2048, 4096], abs=256)
+
+
+def test_the_speed_up_counts_only_timings_on_an_idle_machine() -> None:
+    run: Result = {"kind": "run", "game": "G", "learner": "a2c", "env_steps": 600}
+    one = run | {"name": "G-1", "nodes": 1, "curve": [[300, 10.0, 0.0], [600, 30.0, 0.0]]}
+    many = run | {"name": "G-16", "nodes": 16, "curve": [[40, 20.0, 0.0], [60, 40.0, 0.0]]}
+    timing: Result = {"kind": "timing", "name": "G-1", "env_steps_per_s": 100.0, "cpu_share": 1.0}
+    results = [one, many, timing, timing | {"name": "G-16", "env_steps_per_s": 10.0, "cpu_share": 0.2}]
+    assert scaling.speed_ups(results, [many]) == ["12.0", ""]
+    results.append(timing | {"name": "G-16", "env_steps_per_s": 50.0})
+    assert scaling.speed_ups(results, [many]) == ["12.0", "6.0"]
+    assert scaling.speed_ups(results, [many | {"curve": many["curve"][:1]}]) == ["not reached", ""]
 
 
 def test_the_tables_of_the_results_are_those_of_their_data() -> None:

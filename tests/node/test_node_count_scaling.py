@@ -1,14 +1,27 @@
-"""A2C and n-step Q-learning divide their environments among the nodes."""
+"""A2C and n-step Q-learning divide their environments among the nodes, and scale their learning rate."""
 
 from __future__ import annotations
 
+import logging
 from functools import cache
+from types import SimpleNamespace
+from typing import cast
 
 import pytest
+import torch
 
 from tests.environments.pools import environment_spec
 from zpala.config.precedence import load_config
-from zpala.node.loop.node_count_scaling import own_environments
+from zpala.experience.strategies.strategy import GossipLink
+from zpala.gossip.events import ApplyAveragingDelta, ClusterView
+from zpala.node.loop.node_count_scaling import (
+    REPORT_UPDATES,
+    GrowingBatchScaling,
+    batch_grows,
+    describe_scaling,
+    own_environments,
+)
+from zpala.node.setup.build import create_algorithm
 
 spec_of = cache(environment_spec)  # Loading a game takes much longer than a case.
 
@@ -22,7 +35,11 @@ spec_of = cache(environment_spec)  # Loading a game takes much longer than a cas
         ("ALE/Pong-v5", {}, 64, 16),
         ("ALE/Pong-v5", {"algorithm.name": "dqn"}, 2, 16),
         ("ALE/Pong-v5", {"preset": "gala"}, 2, 16),
-        ("ALE/Pong-v5", {"preset": "pala"}, 2, 16),
+        ("ALE/Pong-v5", {"preset": "pala"}, 2, 8),
+        ("ALE/Pong-v5", {"preset": "pala"}, 12, 12),
+        ("ALE/Pong-v5", {"preset": "paac"}, 2, 4),
+        ("ALE/Pong-v5", {"algorithm.name": "nstep_q", "algorithm.optimizer": "soap"}, 2, 8),
+        ("CartPole-v1", {"algorithm.optimizer": "soap"}, 2, 16),
         ("CartPole-v1", {}, 2, 16),
         ("CartPole-v1", {"environment.workers": 2}, 2, 4),
         ("CartPole-v1", {"environment.workers": 16}, 2, 16),
@@ -33,3 +50,40 @@ def test_four_nodes_divide_only_environments_that_take_turns(
 ) -> None:
     config = load_config(None, {"environment.num_envs": 16, "environment.workers": 0, **settings})
     assert own_environments(config, spec_of(env), 4, cores) == expected
+
+
+@pytest.mark.parametrize("preset", ["cartpole", "a2c-acrobot", "nstep_q-cartpole", "paac", "gala", "ppo-atari", "pala"])
+def test_only_the_batch_of_pala_grows(preset: str) -> None:
+    config = load_config(None, {"preset": preset, "environment.workers": 2})
+    assert batch_grows(config, spec_of("ALE/Pong-v5")) == (preset == "pala")
+
+
+def test_a_node_says_how_it_scales() -> None:
+    config = load_config(None, {"preset": "pala", "environment.workers": 0})
+    (line,) = describe_scaling(config, spec_of("ALE/Pong-v5"), nodes=16, own_envs=4)
+    assert "by up to 6, and aims at 1 exchange" in line
+    assert not describe_scaling(config, spec_of("ALE/Pong-v5"), nodes=1, own_envs=16)
+
+
+def test_too_few_exchanges_lower_the_learning_rate_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+    config = load_config(None, {"algorithm.optimizer": "soap", "network.hidden_sizes": [8]})
+    algorithm = create_algorithm(config, spec_of("CartPole-v1"), 0, torch.device("cpu"))
+    scaling = GrowingBatchScaling(algorithm, environment_share=1 / 4)
+    delta = ApplyAveragingDelta(sequence=1, buffer=0, rank=1, peer_version=1, distance=0.01)
+
+    def factor_with(updates_per_exchange: int) -> float:
+        for update in range(2 * REPORT_UPDATES):
+            applied = [] if update % updates_per_exchange else [delta]
+            factor = scaling.begin(cast(GossipLink, SimpleNamespace(view=ClusterView(live=15), applied=applied)))
+            scaling.end()
+        return factor
+
+    with caplog.at_level(logging.INFO, "zpala.node.loop.node_count_scaling"):
+        assert factor_with(updates_per_exchange=1) == pytest.approx(6.0)
+        assert algorithm.max_grad_norm == 16 * config.algorithm.max_grad_norm
+        assert not caplog.records
+        assert factor_with(updates_per_exchange=4) == pytest.approx(3.0, rel=0.05)
+        assert factor_with(updates_per_exchange=1) == pytest.approx(6.0)
+    warning, recovery = caplog.records
+    assert (warning.levelname, recovery.levelname) == ("WARNING", "INFO")
+    assert "0.25 times per update instead of 1" in warning.message

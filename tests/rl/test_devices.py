@@ -51,6 +51,7 @@ VARIANTS: dict[str, Case] = {
     **{f"{name} normalized": variant(name, network=NORMALIZED) for name in ("ppo", "dqn", "sac")},
     **{f"{name} masked": variant(name, BYTES.with_masks()) for name in ("a2c", "ppo", "dqn")},
     "a2c background": variant("a2c images", network={"name": "small_cnn", **NORMALIZED}),
+    "a2c soap": variant("a2c images", network={"name": "small_cnn", **NORMALIZED}, optimizer="soap"),
     "own": (Reinforce, ReinforceSettings(gamma=0.9), spec(), {}, set()),
 }
 

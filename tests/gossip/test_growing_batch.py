@@ -1,0 +1,67 @@
+"""The scaling rule for a batch that grows with the nodes, and the pacing of its exchanges."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from tests.sim.cluster import VirtualCluster
+from zpala.gossip.growing_batch import learning_rate_factor
+from zpala.gossip.partners import ExchangeQuota
+
+
+@pytest.mark.parametrize(
+    ("nodes", "environment_share", "exchanges", "expected"),
+    [
+        (1, 1.0, 0.0, 1.0),
+        (4, 1 / 2, 0.5, 4**0.75),
+        (16, 1 / 4, 2.0, 8.0),
+        (16, 1.0, 4.0, 8.0),  # Nodes with many cores keep all their environments.
+        (16, 1 / 4, 1.0, 6.0),
+        (16, 1 / 4, 1 / 4, 3.0),
+        (16, 1 / 4, 0.0, 1.0),
+        (4, 1 / 4, 1.0, 2.0),  # Twelve of 16 nodes are missing.
+        (1, 1 / 4, 0.0, 0.5),
+    ],
+)
+def test_the_learning_rate_follows_the_live_nodes_and_their_exchanges(
+    nodes: int, environment_share: float, exchanges: float, expected: float
+) -> None:
+    assert learning_rate_factor(nodes, environment_share, exchanges) == pytest.approx(expected)
+
+
+def test_only_three_missed_or_surplus_exchanges_carry_over() -> None:
+    quota = ExchangeQuota()
+    quota.cost(600.0, 0.0)
+    quota.updated(100, live_nodes=16)
+    for _ in range(3):
+        assert quota.ready_at(urgent=False) == -math.inf
+        quota.averaged()
+    assert quota.ready_at(urgent=False) == math.inf
+    for _ in range(100):
+        quota.averaged()
+    quota.updated(3, live_nodes=16)
+    assert (quota.ready_at(urgent=False), quota.ready_at(urgent=True)) == (math.inf, -math.inf)
+    quota.updated(1, live_nodes=16)
+    assert quota.ready_at(urgent=False) == -math.inf
+
+
+@pytest.mark.slow
+def test_updates_pace_the_exchanges_by_the_number_of_live_nodes() -> None:
+    cluster = VirtualCluster(4, 1, periods=0.1, paced_by_updates=True)
+    assert cluster.run(20.0, cluster.all_started)
+
+    def totals() -> tuple[int, int]:
+        exchanges = sum(node.protocol.metrics()["applied"] for node in cluster.live())
+        return exchanges, sum(node.learner.updates for node in cluster.live())
+
+    for nodes, expected in ((4, 0.5), (2, 2**0.5 / 4)):
+        for rank in range(nodes, 4):
+            cluster.kill(rank)
+        cluster.run(8.0)
+        exchanges_before, updates_before = totals()
+        cluster.run(15.0)
+        exchanges, updates = totals()
+        assert (exchanges - exchanges_before) / (updates - updates_before) == pytest.approx(expected, abs=0.03)
+    assert not cluster.violations
