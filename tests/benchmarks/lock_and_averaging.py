@@ -20,7 +20,7 @@ from pathlib import Path
 import numpy as np
 
 import zpala
-from tests.benchmarks.nodes import POLL_S, LocalNodes, Row
+from tests.benchmarks.nodes import LocalNodes, Row
 from tests.benchmarks.results import Result, append_result, markdown_table, read_results, source_commit
 from zpala.errors import ExitCode
 
@@ -95,12 +95,7 @@ def train(arm: str, count: int, seed: int, env_steps: int, episodes: int) -> Res
         for rank in range(count):
             arguments = f"'{nodes.folder}/ledger', {updates}, {groups}, {rank >= count - groups}"
             nodes.start(rank, *options, "--callback", f"{__file__}:Pace({arguments})")
-        while nodes.running:
-            time.sleep(POLL_S)
-            for rank, node in list(nodes.running.items()):
-                node.read_on()
-                if not node.running() and nodes.running.pop(rank).end() != ExitCode.STOPPED:
-                    raise RuntimeError(f"a node has failed:\n{node.text}")
+        nodes.wait(ExitCode.STOPPED)
         *scores, average = zpala.evaluate(nodes.folder / "run", episodes=episodes, stochastic=True).scores
         scores.sort(key=lambda score: int(score.node.removeprefix("n")))
         results = [

@@ -15,6 +15,7 @@ import numpy as np
 from tests.end_to_end.processes import ZPALA, Process, Processes
 from tests.faults.bad_link import BadLink
 from tests.ports import free_ports
+from zpala.errors import ExitCode
 from zpala.runs.metrics_log import parse_rows, read_rows
 
 POLL_S = 0.5
@@ -90,6 +91,15 @@ class LocalNodes(ExitStack):
             if rows := list(self._first_node.read()):
                 return rows
         raise RuntimeError(f"the first node has stopped learning:\n{self.running[0].text}")
+
+    def wait(self, status: ExitCode) -> None:
+        """Waits until all nodes have ended. Raises RuntimeError if one has another exit ``status``."""
+        while self.running:
+            time.sleep(POLL_S)
+            for rank, node in list(self.running.items()):
+                node.read_on()
+                if not node.running() and self.running.pop(rank).end() != status:
+                    raise RuntimeError(f"a node has failed:\n{node.text}")
 
     def directory(self, rank: int) -> Path:
         return self.folder / f"run/nodes/n{rank}"

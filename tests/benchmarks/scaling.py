@@ -11,13 +11,14 @@ That needs Linux with ``unshare`` and ``tc``, and an idle machine. Then all node
 update than the pair had, or than the protocol's simulator gives them. The first node's checkpoints play new episodes
 with sampled actions. The estimated time is the env_steps per node, divided by the speed of a node of the pair.
 
-Results are appended to the data file, and those that it has are not repeated. An interrupted run is resumed.
+Results are appended to the data file, and those that it has are not repeated. An interrupted run begins anew.
 """
 
 from __future__ import annotations
 
 import argparse
 import math
+import shutil
 import statistics
 import subprocess
 import tempfile
@@ -27,12 +28,12 @@ from itertools import pairwise
 from pathlib import Path
 
 import zpala
-from tests.benchmarks import papers
-from tests.benchmarks.nodes import Row
+from tests.benchmarks.nodes import LocalNodes, Row
 from tests.benchmarks.results import Result, append_result, markdown_table, number, read_results, select, source_commit
 from tests.benchmarks.same_run import COLOURS
 from tests.end_to_end.processes import ZPALA
 from tests.sim.cluster import NUMEL, VirtualCluster
+from zpala.errors import ExitCode
 from zpala.gossip import growing_batch
 from zpala.results.atari_scores import ATARI_5, summarise
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
@@ -47,7 +48,7 @@ TIMED_UPDATES = 400
 SIMULATED_UPDATES = 200
 IDLE_CPU_SHARE = 0.85  # A timed node that got less of its core has shared it, so its speed doesn't count.
 # On crowded cores, short timeouts would declare healthy nodes dead.
-SETTINGS = ("node.threads=1", "gossip.dead_s=30", "gossip.exchange_timeout_s=60", "gossip.start_timeout_s=900")
+SETTINGS = ("node.threads=1", "gossip.dead_s=60", "gossip.exchange_timeout_s=60", "gossip.start_timeout_s=900")
 LEARNERS = {
     "a2c": "--preset pala",
     "nstep_q": "--algorithm nstep_q --num-envs 16 --set algorithm.optimizer=soap --set network.name=small_cnn",
@@ -86,13 +87,13 @@ class Arm:
     def own_envs(self) -> int:
         return growing_batch.environments_per_node(NUM_ENVS, self.nodes) if self.has_rule else NUM_ENVS
 
-    def options(self, nodes: int, exchanges: float | None, core_claims: str = "") -> str:
-        """Returns the options of ``zpala launch`` for ``nodes`` of this arm's nodes."""
+    def options(self, exchanges: float | None, core_claims: str = "") -> list[str]:
+        """Returns the options of this arm's nodes, whose arguments ``Overrides`` describes."""
         arguments = (self.env_steps / self.budget, self.checkpoints, exchanges, not self.has_rule, core_claims)
         settings = " ".join(f"--set {setting}" for setting in (*SETTINGS, f"node.num_envs={self.own_envs}"))
         callback = f"{CALLBACK}:Overrides({','.join(map(repr, arguments))})"
-        run = f"--env {self.env} -n {nodes} --workers 0 --total-env-steps {self.budget}"
-        return f"{LEARNERS[self.learner]} {run} {settings} --callback {callback}"
+        run = f"--env {self.env} --workers 0 --total-env-steps {self.budget}"
+        return [*f"{LEARNERS[self.learner]} {run} {settings}".split(), "--callback", callback]
 
 
 def atari(game: str, nodes: int) -> Arm:
@@ -131,8 +132,7 @@ def training_rows(node: Path) -> list[Row]:
 
 
 def growth(rows: Sequence[Row], counter: str) -> float:
-    """Returns by how much a counter has grown, although a resume resets it."""
-    return math.fsum(max(0, row[counter] - last[counter]) for last, row in pairwise(rows))
+    return float(rows[-1][counter] - rows[0][counter])
 
 
 def time_pair(arm: Arm) -> Result:
@@ -143,8 +143,18 @@ def time_pair(arm: Arm) -> Result:
     # The two models of an exchange travel one after the other, so one queue for both directions costs no time.
     link = f"ip link set lo up && tc qdisc add dev lo root tbf rate {arm.link_mbit}mbit burst 70kb latency 1s"
     with tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder:
-        options = replace(arm, env_steps=env_steps, checkpoints=0).options(nodes, exchanges, folder).split()
-        launch = [*ZPALA, "launch", *options, "--set", "run.log_interval_s=1", "--run-dir", f"{folder}/run"]
+        options = replace(arm, env_steps=env_steps, checkpoints=0).options(exchanges, folder)
+        launch = [
+            *ZPALA,
+            "launch",
+            "-n",
+            str(nodes),
+            *options,
+            "--set",
+            "run.log_interval_s=1",
+            "--run-dir",
+            f"{folder}/run",
+        ]
         subprocess.run(["unshare", "-rn", "sh", "-c", f'{link} && exec "$@"', "sh", *launch], check=True)
         rows = [row for row in training_rows(Path(folder, "run/nodes/n0")) if row["updates"] >= WARM_UP_UPDATES]
     names = ("time_s", "env_steps", "updates", "gossip/exchanges")
@@ -177,17 +187,26 @@ def evaluation_return(checkpoint: Path, episodes: int) -> list[float]:
 
 
 def train(arm: Arm, seed: int, timing: Result, folder: Path, episodes: int) -> Result:
-    """Makes or resumes one run. Its curve has the env_steps per node, the evaluation return and its standard error."""
+    """Makes one run. Its curve has the env_steps per node, the evaluation return and its standard error."""
     cap = timing["exchanges_per_update"]
     if arm.nodes > 1:
         cap = round(min(cap, simulated_exchanges(arm.nodes, timing["update_s"], timing["exchange_s"])), 3)
     directory = folder / f"{arm.name}-{arm.env_steps}-seed{seed}"
-    if not papers.is_over(directory, None):
-        papers.train(papers.Run(f"{arm.options(arm.nodes, cap)} --seed {seed}"), directory, None)
+    if not directory.exists():
+        # These nodes have no keys, because on crowded cores the handshakes of encryption time out.
+        with LocalNodes([""] * arm.nodes) as cluster:
+            print(f"training {directory.name} in {cluster.folder}/run", flush=True)
+            for rank in range(arm.nodes):
+                cluster.start(rank, *arm.options(cap), "--seed", seed)
+            cluster.wait(ExitCode.FINISHED)
+            folder.mkdir(parents=True, exist_ok=True)
+            shutil.move(cluster.folder / "run", directory)
     first_node = directory / "nodes/n0"
     paths = [path for path in checkpoint_paths(first_node / "checkpoints") if not path.name.startswith("final")]
-    by_env_steps = {load_checkpoint(path).summary.cluster_env_steps // arm.nodes: path for path in paths}
-    rows = papers.kept_rows(directory)
+    summaries = {path: load_checkpoint(path).summary for path in paths}
+    # The count of the peers' env_steps lags by a heartbeat, so the larger estimate is the cautious one.
+    env_steps = {path: max(saved.env_steps, saved.cluster_env_steps // arm.nodes) for path, saved in summaries.items()}
+    rows = training_rows(first_node)
     nodes = [training_rows(node) for node in directory.glob("nodes/*")]
     exchanges = sum(growth(node, "gossip/exchanges") for node in nodes) / sum(growth(node, "updates") for node in nodes)
     return {
@@ -196,7 +215,7 @@ def train(arm: Arm, seed: int, timing: Result, folder: Path, episodes: int) -> R
         "exchanges_cap": cap,
         "exchanges_per_update": round(exchanges, 3),
         "lr_factor": round(statistics.median(row.get("gossip/step_factor", 1.0) for row in rows), 2),
-        "curve": [[steps, *evaluation_return(path, episodes)] for steps, path in sorted(by_env_steps.items())],
+        "curve": [[env_steps[path], *evaluation_return(path, episodes)] for path in paths],
         "after_final_averaging": evaluation_return(first_node, episodes),
     }
 

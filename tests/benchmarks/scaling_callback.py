@@ -40,7 +40,6 @@ class Overrides(zpala.Callback):
             mock.patch("zpala.node.setup.experience_log.batch_grows", return_value=False).start()
 
     def on_run_start(self) -> None:
-        self._written = self._due_checkpoints()
         if self._core_claims:
             core = self._claim_core()
             for thread in psutil.Process().threads():

@@ -61,7 +61,7 @@ def test_only_the_batch_of_pala_grows(preset: str) -> None:
 def test_a_node_says_how_it_scales() -> None:
     config = load_config(None, {"preset": "pala", "environment.workers": 0})
     (line,) = describe_scaling(config, spec_of("ALE/Pong-v5"), nodes=16, own_envs=4)
-    assert "by up to 6, and aims at 1 exchange" in line
+    assert "by up to 5, and aims at 1 exchange" in line
     assert not describe_scaling(config, spec_of("ALE/Pong-v5"), nodes=1, own_envs=16)
 
 
@@ -79,11 +79,11 @@ def test_too_few_exchanges_lower_the_learning_rate_with_one_warning(caplog: pyte
         return factor
 
     with caplog.at_level(logging.INFO, "zpala.node.loop.node_count_scaling"):
-        assert factor_with(updates_per_exchange=1) == pytest.approx(6.0)
+        assert factor_with(updates_per_exchange=1) == pytest.approx(5.0)
         assert algorithm.max_grad_norm == 16 * config.algorithm.max_grad_norm
         assert not caplog.records
-        assert factor_with(updates_per_exchange=4) == pytest.approx(3.0, rel=0.05)
-        assert factor_with(updates_per_exchange=1) == pytest.approx(6.0)
+        assert factor_with(updates_per_exchange=4) == pytest.approx(2.5, rel=0.05)
+        assert factor_with(updates_per_exchange=1) == pytest.approx(5.0)
     warning, recovery = caplog.records
     assert (warning.levelname, recovery.levelname) == ("WARNING", "INFO")
     assert "0.25 times per update instead of 1" in warning.message

@@ -15,8 +15,10 @@ import math
 
 from zpala.gossip.snapshots import MAX_QUEUED
 
-# The highest factor of the learning rate with one exchange per update. It was chosen for 16 nodes on Breakout.
-FACTOR_AT_ONE_EXCHANGE = 6.0
+# The highest factor of the learning rate with one exchange per update. In a model of 16 nodes on Breakout, 8 was best
+# with instant averaging, but too high if an exchange takes effect an update later, as it does here. That delay doubles
+# the variance between the nodes.
+FACTOR_AT_ONE_EXCHANGE = 5.0
 
 
 def environments_per_node(num_envs: int, nodes: int) -> int:
