@@ -66,6 +66,7 @@ SAMPLES: list[m.Message] = [
         session=SESSION, run_id=RUN_ID, rounds=(ROUND,), lengths=(m.ExperienceLogLength(LOG, 200),), total=200
     ),
     m.TransitionsRequest(session=SESSION, log=LOG, first=7),
+    m.ExchangeDataRequest(session=SESSION, xid=XID, offset=65536, bytes_max=16384),
     m.TransitionsData(session=SESSION, log=LOG, first=7, checksum=3),
     m.StatusQuery(),
     m.StopNodeRequest(node="n1"),
@@ -122,9 +123,10 @@ def test_every_message_has_a_sample() -> None:
 
 
 def test_hand_worked_frame() -> None:
-    frame = b"ZPA1\x10\x04\x84" + b"\xa7session\x05" + b"\xa8state_id\x00" + b"\xa4part\x01" + b"\xaaage_max_ms\x00"
-    assert encode(m.TrainingStateRequest(session=5, part=1)) == frame
-    assert decode_up(frame) == m.TrainingStateRequest(session=5, part=1)
+    frame = b"ZPA1\x11\x04\x86" + b"\xa7session\x05" + b"\xa8state_id\x00" + b"\xa4part\x01" + b"\xaaage_max_ms\x00"
+    frame += b"\xa6offset\x00" + b"\xa9bytes_max\x07"
+    assert encode(m.TrainingStateRequest(session=5, part=1, bytes_max=7)) == frame
+    assert decode_up(frame) == m.TrainingStateRequest(session=5, part=1, bytes_max=7)
 
 
 def test_numpy_numbers_become_plain_ones() -> None:
@@ -139,8 +141,8 @@ def test_numpy_numbers_become_plain_ones() -> None:
         (b"ZPA2\x01\x07", "magic"),
         (b"GET / ", "magic"),
         (b"ZPA1\x01\x07", "version"),
-        (b"ZPA1\x10\x3f", "type"),
-        (b"ZPA1\x10", "limit"),
+        (b"ZPA1\x11\x3f", "type"),
+        (b"ZPA1\x11", "limit"),
     ],
 )
 def test_frames_of_others(start: bytes, code: str) -> None:

@@ -130,7 +130,7 @@ def lose(cluster: VirtualCluster, kind: str, nth: int) -> None:
 
 
 @pytest.mark.slow
-def test_on_a_connection_that_is_too_slow_neither_side_adds_and_the_log_names_the_setting() -> None:
+def test_on_a_connection_that_is_too_slow_for_one_chunk_neither_side_adds_and_the_log_names_the_setting() -> None:
     cluster = started(VirtualCluster(2, 8, periods=0.05))
     cluster.run(3.0)
     cluster.network.bandwidth = (

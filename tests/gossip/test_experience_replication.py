@@ -113,7 +113,7 @@ def talk(*nodes: Node, turns: int = 10, loses_digests: bool = False) -> None:
                 if isinstance(action.message, ExperienceLogDigest) and not loses_digests:
                     target.logs.on_digest(sender, action.message, target.now)
                 elif isinstance(action.message, TransitionsRequest):
-                    target.logs.on_request(sender, action.message)
+                    target.logs.on_request(sender, action.message, target.now)
                 elif isinstance(action, SendReply) and isinstance(action.message, TransitionsData) and action.payload:
                     target.logs.on_data(sender, action.message, memoryview(action.payload.data), target.now)
 
@@ -270,7 +270,7 @@ def test_invented_logs_of_the_greatest_length_are_limited_and_fit_into_messages(
     for log in invented:
         node.receive(1, TransitionChunk(log, STEPS_MAX - 1, b"aa"))
     assert sum("run.init_state" in str(action) for action in node.state.out.take()) == 1, "one warning"
-    node.logs.on_request(node.peer(1), TransitionsRequest(session=1, log=invented[0], first=COUNT_MAX))
+    node.logs.on_request(node.peer(1), TransitionsRequest(session=1, log=invented[0], first=COUNT_MAX), node.now)
     totals = {action.message.total for action in node.advance() if isinstance(action.message, ExperienceLogDigest)}
     assert totals == {LOGS_MAX * STEPS_MAX}
 

@@ -81,11 +81,11 @@ def test_a_node_that_left_returns_only_as_a_new_process() -> None:
 def test_a_new_incarnation_forgets_the_old_one() -> None:
     membership, member = make()
     membership.record_progress(member, running(50), b"n", 0.0)
-    member.mixed_version, member.strikes, member.unanswered = 50, 2, 5
+    member.mixed_version, member.strikes, member.is_blocked = 50, 2, True
     membership.record_final_exchange(member, 0.0)
     membership.reset_process(member, 8, 1.0)
     assert (member.updates, member.run_id, member.mixed_version) == (0, b"", -1)
-    assert (member.strikes, member.unanswered, member.has_converged) == (0, 0, False)
+    assert (member.strikes, member.is_blocked, member.has_converged) == (0, False, False)
     assert membership.by_link(b"link") is None
     assert not member.established
 
@@ -148,9 +148,9 @@ def test_suspects_the_silent_and_the_quarantined_are_not_waited_for() -> None:
     detector = FailureDetector(membership, SETTINGS)
     membership.record_progress(member, running(50), b"", 0.0)
     assert membership.may_wait_for(member, 0.1)
-    member.unanswered = 3
+    member.is_blocked = True
     assert not membership.may_wait_for(member, 0.1)
-    member.unanswered = 0
+    member.is_blocked = False
     membership.quarantine(member, 1.0)
     assert not membership.may_wait_for(member, 1.9)
     assert not membership.can_offer_to(member, 1.9)

@@ -132,3 +132,29 @@ def test_every_topology_survives_deaths_and_late_starts() -> None:
     """In seed 1932, a connection to a repair peer ends just as the run begins."""
     for seed in (*range(2 * len(NAMES)), 1932):
         assert simulate(seed)[0] == [], f"seed {seed}"
+
+
+@pytest.mark.parametrize("updates", [2, 12], ids=["during its first updates", "later"])
+def test_a_ring_is_closed_over_hanging_learners_until_they_recover(updates: int) -> None:
+    cluster = running(ring(4))
+    hanging = [cluster.nodes[1].learner, cluster.nodes[3].learner]
+    assert cluster.run(20.0, lambda: all(learner.updates >= updates for learner in hanging))
+    for learner in hanging:
+        learner.hang()
+    cluster.run(25.0)
+    assert partners(cluster, 0) == {2}
+    for learner in hanging:
+        learner.wake()
+    cluster.run(5.0)
+    assert partners(cluster, 0) == {1, 3}
+    assert 2 not in cluster.nodes[0].membership
+    assert cluster.problems() == []
+
+
+def test_a_pause_of_all_learners_opens_no_connection() -> None:
+    cluster = running(ring(5))
+    cluster.run(6.0)
+    for node in cluster.nodes:
+        node.learner.hang()
+    cluster.run(25.0)
+    assert {member.rank for member in cluster.nodes[0].membership} == {1, 4}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.sim.cluster import VirtualCluster
 from zpala.gossip import phases
-from zpala.gossip.events import StartTraining, ToLearner
+from zpala.gossip.events import END_MISSED, StartTraining, ToLearner
 from zpala.gossip.phases import TRANSITIONS, Phase, PhaseTrigger
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 
@@ -49,14 +49,17 @@ def test_a_state_that_is_loaded_after_a_stop_starts_no_learner() -> None:
     assert protocol.phase is Phase.LEAVING
 
 
-def test_a_node_whose_state_transfer_outlasts_the_drain_waits_again() -> None:
+def test_a_node_whose_state_transfer_outlasts_the_drain_ends_without_training() -> None:
     cluster = with_a_late_node()
     donor, late = cluster.nodes
     cluster.network.corrupt = lambda source, target, message, content: content + 1.0
     donor.learner.finish_reason = "target"
     assert cluster.run(2 * DRAIN_S, lambda: late.protocol.phase is not Phase.JOINING)
     cluster.run(0.1)
-    assert (donor.drained, late.protocol.phase) == ("timeout", Phase.WAITING)
+    assert (donor.drained, late.protocol.phase) == ("timeout", Phase.LEAVING)
+    assert (late.drained, late.fatal, late.learns) == (END_MISSED, None, False)
+    assert late.learner.view is not None
+    assert late.learner.view.finish_reason == "target"
 
 
 def test_a_node_that_is_stopped_during_an_exchange_completes_it() -> None:

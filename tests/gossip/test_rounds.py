@@ -87,8 +87,9 @@ def test_a_step_is_sent_to_each_node_once_and_nodes_average_twice_per_update() -
 
 @pytest.mark.slow
 def test_a_slow_node_brings_fewer_steps_instead_of_holding_the_others() -> None:
-    equal = made_within(running([PERIOD_S] * 3), 10.0)
-    *fast, slow = made_within(running([PERIOD_S] * 2 + [4 * PERIOD_S]), 10.0)
+    seconds = 30.0  # The slow node makes only two steps per second, and their durations are random.
+    equal = made_within(running([PERIOD_S] * 3), seconds)
+    *fast, slow = made_within(running([PERIOD_S] * 2 + [4 * PERIOD_S]), seconds)
     assert min(fast) > 0.95 * min(equal)
     assert 0 < slow < 0.3 * fast[0]
 

@@ -10,6 +10,7 @@ import pytest
 
 from tests.sim.cluster import VirtualCluster
 from zpala.averaging.connection import JOIN_MARGIN_S
+from zpala.errors import ExitCode
 from zpala.gossip.messages import TrainingStateData
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.state_transfer import FRESH_S
@@ -252,15 +253,41 @@ def test_a_donor_whose_learner_hangs_is_replaced() -> None:
     assert cluster.run(30.0, lambda: late.learner.state == "learning")
 
 
-def test_when_all_donors_are_gone_it_waits_at_the_barrier_again() -> None:
-    cluster = running(1, late=1, settings=GossipSettings(wait_for=1, start_timeout_s=3.0))
-    cluster.nodes[0].learner.state = "hung"  # never gives its state
-    late = cluster.nodes[1]
+def stranded(*, is_signalled: bool = False) -> VirtualCluster:
+    """Returns a cluster in which rank 1 has lost its only donor during the transfer. Rank 2 never starts."""
+    cluster = running(1, late=2, settings=GossipSettings(wait_for=1, start_timeout_s=20.0))
+    donor, late, _ = cluster.nodes
+    donor.learner.state = "hung"  # never gives its state
     late.run()
     cluster.run(2.0)
     assert late.protocol.phase == "joining"
-    cluster.kill(0)
+    if is_signalled:
+        donor.do(donor.protocol.on_stop(cluster.now))
+    else:
+        cluster.kill(0)
     cluster.run(7.0)
     assert any("waiting again" in log.text for log in late.logs)
-    assert cluster.run(5.0, lambda: late.learner.state == "learning")  # alone, after its patience
-    assert late.protocol.run_id[4] == 1
+    return cluster
+
+
+@pytest.mark.parametrize("is_signalled", [False, True])
+def test_when_all_donors_are_gone_it_fails_instead_of_starting_from_nothing(is_signalled: bool) -> None:
+    cluster = stranded(is_signalled=is_signalled)
+    late = cluster.nodes[1]
+    cluster.run(20.0)
+    assert not late.learns
+    assert late.fatal is not None
+    assert late.fatal.exit_code == ExitCode.NETWORK
+
+
+def test_when_its_donor_comes_back_in_time_it_joins() -> None:
+    cluster = stranded()
+    cluster.restart(0)
+    assert cluster.run(5.0, lambda: cluster.nodes[1].learns)
+
+
+def test_when_the_leader_dies_right_after_the_start_the_others_start_anew() -> None:
+    cluster = VirtualCluster(3, settings=GossipSettings(start_timeout_s=10.0), periods=0.5, bandwidth=50.0)
+    assert cluster.run(5.0, lambda: all(node.protocol.phase == "joining" for node in cluster.nodes[1:]))
+    cluster.kill(0)
+    assert cluster.run(30.0, lambda: all(node.learns for node in cluster.nodes[1:]))

@@ -83,6 +83,10 @@ class Network:
         self.further_s: Callable[[int, int], float] = lambda source, target: (
             0.0
         )  # delay between two ranks in addition to latency_s
+        # The bytes per second of slow links, by rank. All messages of a rank queue behind its payloads, without limit.
+        self.uplinks: dict[int, float] = {}
+        self.downlinks: dict[int, float] = {}
+        self._link_free_at: dict[tuple[str, int], float] = {}
         self.trace: Callable[[str], None] | None = None
         self._clock = clock
         self._rng = rng
@@ -271,6 +275,12 @@ class Network:
             + (most_s - least_s) * self._rng.random()
             + self.further_s(connection.source.rank, connection.target.rank)
         )
+        ends = connection.source.rank, connection.target.rank
+        sender, receiver = ends if direction == "up" else ends[::-1]
+        for side, rank, rates in (("out", sender, self.uplinks), ("in", receiver, self.downlinks)):
+            if rank in rates:
+                now = max(now, self._link_free_at.get((side, rank), now)) + nbytes / rates[rank]
+                self._link_free_at[side, rank] = now
         arrival = max(now + delay_s + nbytes / self.bandwidth, connection.last.get(direction, -math.inf))
         connection.last[direction] = arrival
         return arrival

@@ -26,7 +26,7 @@ from zpala.gossip.events import (
 )
 from zpala.gossip.exchange import Exchange
 from zpala.gossip.membership import Member
-from zpala.gossip.messages import RETURNS, ExchangeData, ExchangeId, MetricMean, ReportedState, UpMessage
+from zpala.gossip.messages import RETURNS, MetricMean, ReportedState, UpMessage
 from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions, TransferBuffers
 from zpala.gossip.snapshots import Vector
 
@@ -93,13 +93,13 @@ class SimulatedNode:
             rng=random.Random(f"{cluster.seed} {rank} {incarnation}"),
             now=cluster.now,
         )
+        self._watch_freezing()
         self._watch_endings()
         self._watch_progress()
         self._snapshot: Vector | None = None
         self._snapshot_version = -1
         self._through = 0
         self._deltas: dict[int, Vector] = {}  # sequence -> copy
-        self._frozen: set[ExchangeId] = set()
 
     @property
     def process(self) -> tuple[int, int]:
@@ -146,8 +146,6 @@ class SimulatedNode:
             elif isinstance(action, ToLearner):
                 clock.later(self.cluster.mail_s, self.learner.receive, self, action.event)
             elif isinstance(action, SendReply):
-                if isinstance(action.message, ExchangeData):
-                    self._check_frozen(action.message.xid)
                 network.send_down(self, action)
             elif isinstance(action, Connect):
                 network.dial(self, action.rank)
@@ -189,18 +187,22 @@ class SimulatedNode:
         self._snapshot, self._snapshot_version, self._through = snapshot, published.version, published.applied_through
         self._deltas = {sequence: delta for sequence, delta in self._deltas.items() if sequence > self._through}
 
-    def _check_frozen(self, xid: ExchangeId) -> None:
+    def _watch_freezing(self) -> None:
+        freeze = self.exchanges._freeze
+
+        def watch(exchange: Exchange, now: float) -> Any:
+            snapshot = freeze(exchange, now)
+            if snapshot is not None:
+                self._check_frozen(exchange)
+            return snapshot
+
+        self.exchanges._freeze = watch
+
+    def _check_frozen(self, exchange: Exchange) -> None:
         """Checks that a frozen snapshot is the last published one plus all deltas queued since."""
-        exchange = self.exchanges.current
-        if (
-            xid in self._frozen
-            or self._snapshot is None
-            or exchange is None
-            or exchange.xid != xid
-            or exchange.snapshot is None
-        ):
+        if self._snapshot is None or exchange.snapshot is None:
             return
-        self._frozen.add(xid)
+        xid = exchange.xid
         shadow = self._snapshot.astype(np.float64) + sum(self._deltas.values())
         expected = float(shadow @ shadow)
         if (

@@ -87,9 +87,9 @@ def test_freeing_buffers_before_they_are_sent(monkeypatch: pytest.MonkeyPatch) -
     assert violations_with_slow_sending() == []
     original = ExchangeCoordinator._send_data
 
-    def send_data(self: ExchangeCoordinator, current: Any, own: Any) -> None:
+    def send_data(self: ExchangeCoordinator, current: Any, own: Any, bytes_max: int, now: float) -> None:
         sent = self._counters["bytes_sent"]
-        original(self, current, own)
+        original(self, current, own, bytes_max, now)
         if self._counters["bytes_sent"] > sent:
             self._pool.release(own.buffer)
 

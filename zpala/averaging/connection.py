@@ -117,11 +117,12 @@ class GossipConnection:
 
     # ---- calls that may wait ---------------------------------------------------------------------
 
-    def join(self) -> None:
+    def join(self) -> bool:
         """Blocks until training may start with the parameters that all nodes share; raises NetworkError on a timeout.
 
-        The timeout restarts while a peer's hosts.txt doesn't list this node. Raises SecurityError if the node
-        would start alone because its peers have another token.
+        It returns False instead if the run has ended first; ``view.finish_reason`` then says why. The timeout restarts
+        while a peer's hosts.txt doesn't list this node, and while the transfer of a peer's state gets further.
+        Raises SecurityError if the node would start alone because its peers have another token.
         """
         limit_s = self.protocol.start_delay_max_s + JOIN_MARGIN_S
         deadline = time.monotonic() + limit_s
@@ -130,12 +131,16 @@ class GossipConnection:
                 raise NetworkError(
                     f"the run did not start within {limit_s:g} s. The log lines above name the missing peers"
                 )
+            state_bytes = self.view.state_bytes
             self._receive(WAIT_SLICE_S)
             self._apply()
-            if self.view.unknown:
+            if self.drained == events.END_MISSED:
+                return False
+            if self.view.unknown or self.view.state_bytes > state_bytes:
                 deadline = time.monotonic() + limit_s
             self._threads.find_refusals()  # The peer may have given up by the end of the wait.
         self._threads.raise_if_refused()
+        return True
 
     def catch_up(self) -> None:
         """Waits until the node has replicated its neighbours' transitions, or until the replication stalls."""

@@ -24,7 +24,7 @@ from zpala.averaging.same_seed_check import SameSeedCheck
 from zpala.averaging.slurm_hosts import step_hosts
 from zpala.averaging.torchrun_hosts import TorchrunVariables, find_peers
 from zpala.averaging.transport_threads import ProcessHooks
-from zpala.errors import ConfigError, Error
+from zpala.errors import ConfigError, Error, NetworkError
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.magnitudes import bounded
@@ -132,7 +132,7 @@ class Gossip:
         TypeError: A trainable parameter is not float32, no parameter is trainable, or the trainable
             parameters are on several devices.
         ConfigError: A setting, the file ``peers`` or the topology is invalid.
-        NetworkError: The port is in use, or no peer was found.
+        NetworkError: The port is in use, no peer was found, or the peers left before their model was copied.
         SecurityError: The token or key is missing, invalid, unsafe or refused.
         Error: The peers have rejected this process, for example because they train another model.
     """
@@ -178,6 +178,7 @@ class Gossip:
                 "hosts": hosts.agreed(len(hosts)),
                 "topology graph": topology.digest(),
                 "optimizer state": shortened(optimizer_states.names),
+                **gossip_settings.config_fingerprint(),
             }
             self._connection = GossipConnection(
                 claim,
@@ -201,7 +202,8 @@ class Gossip:
         _log.info("waiting for %d processes, at most %g s", wait_for, gossip_settings.start_timeout_s)
         try:
             self._connection.__enter__()
-            self._connection.join()
+            if not self._connection.join():
+                raise NetworkError("the other processes finished training before this one had copied their model")
             _listeners.add(listener)
             trainable = self._model.parameters[self._model.trainable_from :]
             self._seed_check: SameSeedCheck | None = SameSeedCheck(trainable, hosts)

@@ -105,13 +105,15 @@ class ClusterView:
     """The state of the cluster, as the protocol reports it to the learner.
 
     The learner gets a new one at every heartbeat, and when ``eligible``, ``neighbours_live``, ``joining``,
-    ``rounds``, ``leading``, ``verdict`` or ``finish_reason`` changes.
+    ``rounds``, ``leading``, ``slow_sources``, ``congested``, ``verdict`` or ``finish_reason`` changes.
     """
 
     eligible: tuple[int, ...] = ()  # the ranks that the learner may wait for; see ``staleness``
     rounds: tuple[tuple[int, BatchRoundStatus], ...] = ()  # the rank and round status of every other live node
     leading: int = -1  # the highest version of a reachable neighbour that learns
     round_trip_s: float = 0.0  # the mean round-trip time of a request for transitions
+    slow_sources: tuple[int, ...] = ()  # the neighbours whose transitions arrive slowly; see ``slow_peers``
+    congested: bool = False  # whether this node collects transitions faster than any peer can fetch them
     live: int = 0  # the number of other live nodes in this run
     unmet: tuple[int, ...] = ()  # the ranks from which no heartbeat has ever arrived
     lost: tuple[int, ...] = ()  # the ranks that fell silent before they had finished or left
@@ -134,6 +136,7 @@ class ClusterView:
     distance: float = 0.0  # the relative distance between the snapshots of the last exchange
     exchange_p50_s: float = 0.0
     bytes_sent: int = 0  # the bytes of snapshots, states and transitions, without headers
+    state_bytes: int = 0  # the most bytes that one state transfer has brought to this node so far
     unknown: bool = False  # whether this node waits because a peer's hosts.txt doesn't list it
     return_mean: float = 0.0  # the mean over about the last 100 episodes of all live nodes
     return_count: int = 0
@@ -173,12 +176,16 @@ class CaptureTrainingState:
     state_id: int
 
 
+END_MISSED = "missed"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeftRun:
     """Tells the learner that this node has left the run, so that no more averaging deltas follow.
 
     With the ``reason`` "drained", the final averaging has converged, and the learner has applied all its deltas.
-    "timeout" means that the final averaging took too long, and "leave" that this node was stopped.
+    "timeout" means that the final averaging took too long, and "leave" that this node was stopped. With
+    ``END_MISSED``, the run has ended before this node could copy its model.
     """
 
     reason: str
@@ -239,11 +246,14 @@ class PayloadRef:
     The ``source`` says how long the bytes stay valid. A "buffer" (a parameter snapshot) stays unchanged until the proxy
     calls ``Protocol.on_sent``, which it must do even if sending failed. A "state" array (of a training state) stays
     unchanged only until the current list of actions has been carried out. With "bytes", the payload is ``data`` itself.
+    Only the bytes from ``start`` to ``stop`` are sent.
     """
 
     source: Literal["buffer", "state", "bytes"]
     index: int = 0  # the position among the buffers or the state parts
     data: bytes = b""
+    start: int = 0
+    stop: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

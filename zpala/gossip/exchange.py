@@ -7,12 +7,15 @@ A node takes part in one exchange at a time. A is the initiator, B the responder
     A -> B  DATA       B checks A's copy and adds w (A - B)
     B -> A  DONE       A adds w (B - A)
 
+On a slow link, DATA comes in chunks, and the receiver asks for each further one with DATA_REQ; see ``chunks``.
+
 Instead of a reply, each side may abort by sending DONE with a reason; then neither side changes its parameters. A
 connection delivers messages in order or breaks, so there are no retransmissions. DATA for an exchange that has
 ended is answered by DONE, and other late messages are ignored.
 
-A side *commits* when it queues its parameter delta for the learner. B commits at most ``exchange_timeout_s`` after
-it froze its copy, and A waits for twice that time, so a slow transfer can't make only B commit. One case is not
+A side *commits* when it queues its parameter delta for the learner. After each of its messages, a side waits
+``exchange_timeout_s`` for the next one. So B commits at most that long after it has asked for A's last chunk. After
+sending that chunk, A waits for twice that time, so a slow transfer can't make only B commit. One case is not
 atomic: B has committed, and the connection breaks, or stalls until A's timeout, before A gets DONE. Then A's delta
 is lost, and A counts the exchange as unconfirmed. The average of n models then moves by w (A - B) / n;
 ``tests/sim`` measures this drift.
@@ -27,17 +30,26 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from zpala.gossip.chunks import Reassembly, chunk_end
 from zpala.gossip.events import ApplyAveragingDelta, PayloadRef
 from zpala.gossip.magnitudes import bounded
 from zpala.gossip.membership import LocalNodeState, Member
-from zpala.gossip.messages import MAGNITUDE_MAX, ExchangeData, ExchangeDone, ExchangeId, ExchangeOffer, Magnitudes
+from zpala.gossip.messages import (
+    MAGNITUDE_MAX,
+    ExchangeData,
+    ExchangeDataRequest,
+    ExchangeDone,
+    ExchangeId,
+    ExchangeOffer,
+    Magnitudes,
+)
 from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.phases import ENDED, EXITING
 from zpala.gossip.plausibility import ExchangeSide, Plausibility, UsualDistance, outdated_side
+from zpala.gossip.slow_peers import FIRST_DURATION_S, smoothed_s
 from zpala.gossip.snapshots import BufferPool, ShadowParameters, Snapshot, SnapshotComparator
 
 DURATIONS_KEPT = 64  # The number of recent exchanges whose durations are kept.
-FIRST_DURATION_S = 0.01  # The assumed median duration before the first exchange.
 # Some of the reasons why an exchange can end.
 TIMEOUT = "timeout"
 CONNECTION = "connection"
@@ -47,8 +59,9 @@ RECEIVER_OUTDATED = "receiver_outdated"
 
 class ExchangeState(Enum):
     OFFERED = auto()  # A waits for B's copy.
-    ANSWERED = auto()  # B has sent its copy and waits for A's.
-    SENT = auto()  # A has sent its copy, too, and waits for DONE.
+    ANSWERED = auto()  # B sends its copy and waits for A's.
+    SENDING = auto()  # A has checked B's copy, and sends its own.
+    SENT = auto()  # A has sent its last chunk, and waits for DONE.
 
 
 @dataclass(slots=True, eq=False)
@@ -64,12 +77,16 @@ class Exchange:
     deadline: float
     link: bytes | None  # the peer's connection when the exchange began
     version: int  # this node's version at that time
+    asked_at: float  # the time of this side's last message
+    incoming: Reassembly
+    sent_bytes: int = 0
     peer_version: int = -1
     snapshot: Snapshot | None = None
     distance: float = math.inf  # the relative distance between the two snapshots
     added: bool = False  # whether this side has queued its delta for the learner
     reason: str = ""  # why the exchange ended without a delta
     refused_by_peer: bool = False
+    peer_busy_s: float = 0.0  # the expected duration of the exchange because of which the peer has declined
     unconfirmed: bool = False  # whether this side aborted although the peer may have committed
 
 
@@ -123,6 +140,10 @@ class ExchangeCoordinator:
     def deadline(self) -> float:
         return math.inf if self.current is None else self.current.deadline
 
+    def has_long_transfer(self, now: float) -> bool:
+        """Returns whether the current exchange has outlasted its first timeout, because chunks keep arriving."""
+        return self.current is not None and self.current.asked_at - self.current.started_at > self._timeout_s
+
     # ---- the beginning ---------------------------------------------------------------------------
 
     def offer(self, member: Member, now: float) -> None:
@@ -131,7 +152,9 @@ class ExchangeCoordinator:
         self._counters["offers"] += 1
         xid = ExchangeId(self._node.rank, self._node.incarnation, self._number)
         exchange = self._begin(xid, member, ExchangeState.OFFERED, now)
-        offer = ExchangeOffer(session=member.session_out, xid=xid, version=exchange.version)
+        offer = ExchangeOffer(
+            session=member.session_out, xid=xid, version=exchange.version, bytes_max=member.chunk_size.nbytes
+        )
         self._node.send(member, offer)
 
     def on_offer(self, member: Member, message: ExchangeOffer, now: float) -> None:
@@ -144,13 +167,20 @@ class ExchangeCoordinator:
             return
         if (refusal := self._refusal(member, now)) is not None:
             self._counters["busy_sent"] += 1
-            self._send_done(member, message.xid, refusal)
+            self._send_done(member, message.xid, refusal, self._expected_duration_s(now))
             return
         exchange = self._begin(message.xid, member, ExchangeState.ANSWERED, now)
         exchange.peer_version = message.version
         snapshot = self._freeze(exchange, now)
         if snapshot is not None:
-            self._send_data(exchange, snapshot)
+            self._send_data(exchange, snapshot, message.bytes_max, now)
+
+    def _expected_duration_s(self, now: float) -> float:
+        """Returns how long the current exchange will probably have taken when it ends, or 0.0 if there is none."""
+        if self.current is None:
+            return 0.0
+        usual_s = self.current.peer.exchange_s
+        return max(usual_s, smoothed_s(usual_s, now - self.current.started_at))
 
     def _refusal(self, member: Member, now: float) -> str | None:
         """Returns the reason to decline the peer's offer to average parameters, or None to accept it."""
@@ -160,7 +190,7 @@ class ExchangeCoordinator:
         averages = node.averages and member.run_id == node.run_id
         if not averages or not member.session_out or now < member.quarantined_until:
             return "not_running"
-        return self._unready_reason()
+        return "slow" if node.has_used_share(member, now) else self._unready_reason()
 
     def _begin(self, xid: ExchangeId, member: Member, state: ExchangeState, now: float) -> Exchange:
         self.current = Exchange(
@@ -173,8 +203,18 @@ class ExchangeCoordinator:
             deadline=now + self._timeout_s,
             link=member.link,
             version=self._shadow.version,
+            asked_at=now,
+            incoming=Reassembly(self._nbytes),
         )
+        self._node.slow_exchange_from = now + self._slow_after_s(member, now)
         return self.current
+
+    def _slow_after_s(self, member: Member, now: float) -> float:
+        """Returns the duration of an exchange after which ``smoothed_s`` would make the peer slow."""
+        if member.is_slow:
+            return 0.0
+        limit_s = self._node.slow_exchange_above_s(member, now)
+        return limit_s**2 / member.exchange_s if member.exchange_s else limit_s
 
     def _freeze(self, exchange: Exchange, now: float) -> Snapshot | None:
         """Returns a read-only snapshot of this node's parameters, or aborts the exchange and returns None."""
@@ -200,12 +240,12 @@ class ExchangeCoordinator:
     # ---- the peer's answers ----------------------------------------------------------------------
 
     def on_data(self, member: Member, message: ExchangeData, payload: memoryview | None, now: float) -> None:
-        """Validates the peer's parameters, and computes the averaging delta.
+        """Takes a chunk of the peer's parameters. After the last, it validates them and computes the averaging delta.
 
         Then the exchange's initiator sends its own parameters, whereas the responder queues the delta for its learner.
         """
         exchange = self._find(member, message.xid)
-        if exchange is None or exchange.state is ExchangeState.SENT:
+        if exchange is None or exchange.state in (ExchangeState.SENDING, ExchangeState.SENT):
             self._counters["late"] += 1
             self._send_done(member, message.xid, "late")
             return
@@ -219,6 +259,12 @@ class ExchangeCoordinator:
         if not (exchange.final or self._node.can_average(snapshot.version, message.version)):
             self._abort(exchange, "version", now)
             return
+        if payload is not None:
+            member.chunk_size.record(payload.nbytes, now - exchange.asked_at, self._node.settings.chunk_s)
+            if message.remaining_bytes and exchange.incoming.add(payload, message.remaining_bytes):
+                self._request_chunk(exchange, now)
+                return
+            payload = exchange.incoming.finish(payload)
         exchange.distance, problem = self._snapshots.compare(snapshot, payload, message.checksum, exchange.delta)
         if problem is not None:
             self._counters[f"rejected_{problem}"] += 1
@@ -227,9 +273,8 @@ class ExchangeCoordinator:
             self.usual_distance.refused = exchange.distance
             self._abort(exchange, reason, now)
         elif exchange.state is ExchangeState.OFFERED:
-            exchange.state = ExchangeState.SENT
-            exchange.deadline = now + 2 * self._timeout_s
-            self._send_data(exchange, snapshot)
+            exchange.state = ExchangeState.SENDING
+            self._send_data(exchange, snapshot, message.bytes_max, now)
         elif member.link != exchange.link:
             # The connection on which the initiator would get DONE has been replaced.
             self._abort(exchange, CONNECTION, now)
@@ -254,12 +299,21 @@ class ExchangeCoordinator:
             return None
         return SENDER_OUTDATED if outdated is own_side else RECEIVER_OUTDATED
 
+    def on_data_request(self, member: Member, request: ExchangeDataRequest, now: float) -> None:
+        """Sends the next chunk of this node's parameters. Duplicate and late requests are ignored."""
+        exchange = self._find(member, request.xid)
+        if exchange is None or exchange.snapshot is None:
+            return
+        if 0 < request.offset == exchange.sent_bytes < self._nbytes:
+            self._send_data(exchange, exchange.snapshot, request.bytes_max, now)
+
     def on_done(self, member: Member, message: ExchangeDone, now: float) -> None:
         exchange = self._find(member, message.xid)
         if exchange is None:
             return
         if message.reason:
             exchange.refused_by_peer = True
+            exchange.peer_busy_s = message.busy_ms / 1000
             self._end(exchange, message.reason, now)
         elif exchange.state is ExchangeState.SENT:
             self._add(exchange, now)
@@ -330,7 +384,9 @@ class ExchangeCoordinator:
         exchange.reason = reason
         if reason in (TIMEOUT, "late"):
             self.has_timed_out = True
+            exchange.peer.chunk_size.record_timeout()
         self.current = None
+        self._node.slow_exchange_from = math.inf
         if not exchange.added:
             self._pool.release(exchange.delta)
         if exchange.snapshot is not None:
@@ -339,11 +395,31 @@ class ExchangeCoordinator:
 
     # ---- sending ---------------------------------------------------------------------------------
 
-    def _send_done(self, member: Member, xid: ExchangeId, reason: str) -> None:
-        self._node.answer(member, ExchangeDone(session=member.session_in, xid=xid, reason=reason))
+    def _send_done(self, member: Member, xid: ExchangeId, reason: str, busy_s: float = 0.0) -> None:
+        done = ExchangeDone(session=member.session_in, xid=xid, reason=reason, busy_ms=round(1000 * busy_s))
+        self._node.answer(member, done)
 
-    def _send_data(self, exchange: Exchange, snapshot: Snapshot) -> None:
-        """Sends the peer this node's parameter snapshot, whose buffer stays in use until ``Protocol.on_sent``."""
+    def _request_chunk(self, exchange: Exchange, now: float) -> None:
+        peer = exchange.peer
+        exchange.asked_at = now
+        exchange.deadline = now + self._timeout_s
+        request = ExchangeDataRequest(
+            session=peer.session_out,
+            xid=exchange.xid,
+            offset=exchange.incoming.offset,
+            bytes_max=peer.chunk_size.nbytes,
+        )
+        self._node.send(peer, request)
+
+    def _send_data(self, exchange: Exchange, snapshot: Snapshot, bytes_max: int, now: float) -> None:
+        """Sends the next chunk of this node's snapshot, whose buffer stays in use until ``Protocol.on_sent``."""
+        start = exchange.sent_bytes
+        stop = exchange.sent_bytes = chunk_end(start, bytes_max, self._nbytes)
+        exchange.asked_at = now
+        exchange.deadline = now + self._timeout_s
+        if exchange.state is ExchangeState.SENDING and stop == self._nbytes:
+            exchange.state = ExchangeState.SENT
+            exchange.deadline = now + 2 * self._timeout_s
         data = ExchangeData(
             session=exchange.peer.session_in,
             xid=exchange.xid,
@@ -351,7 +427,9 @@ class ExchangeCoordinator:
             checksum=snapshot.checksum,
             usual_distance=self.usual_distance.value,
             jump=self.usual_distance.jump,
+            remaining_bytes=self._nbytes - stop,
+            bytes_max=exchange.peer.chunk_size.nbytes,
         )
-        if self._node.answer(exchange.peer, data, PayloadRef("buffer", snapshot.buffer)):
+        if self._node.answer(exchange.peer, data, PayloadRef("buffer", snapshot.buffer, start=start, stop=stop)):
             self._pool.share(snapshot.buffer)
-            self._counters["bytes_sent"] += self._nbytes
+            self._counters["bytes_sent"] += stop - start

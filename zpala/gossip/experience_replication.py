@@ -6,7 +6,7 @@ high-water marks (LOGS), and pulls missing transitions from a random neighbour t
 STEPS_DATA). So a transition spreads in any topology, arrives only once, and outlives the node that collected it.
 
 The digests also spread each node's ``BatchRoundStatus``. Replication doesn't depend on the learner, so a node whose
-learner is slow or hangs still relays between its neighbours.
+learner is slow or hangs still relays between its neighbours. A request asks for one chunk; see ``chunks``.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from zpala.gossip.messages import (
     TransitionsData,
     TransitionsRequest,
 )
+from zpala.gossip.slow_peers import slow_above_s, smoothed_s
 from zpala.gossip.snapshots import checksum
 from zpala.gossip.transition_store import TransitionStore
 
@@ -44,7 +45,6 @@ class _Request:
     log: ExperienceLogId
     session: int
     sent_at: float
-    length: int  # the peer's announced high-water mark of the log when the request was sent
 
 
 class ExperienceReplicator:
@@ -54,7 +54,9 @@ class ExperienceReplicator:
     """
 
     def __init__(self, node: LocalNodeState, store: TransitionStore) -> None:
-        self.round_trip_s = 0.0  # a moving average over requests, or 0 before the first
+        self.round_trip_s = 0.0  # a moving average over requests to peers that aren't slow, or 0 before the first
+        self.congested_until = -math.inf  # Until then, even the fastest peer is over a chunk behind in this node's log.
+        self._served_until = 0  # the offset in this node's log up to which some peer has fetched it
         self._node = node
         self._store = store
         # the logs in the store, in round-robin order for ``on_heartbeat``
@@ -65,6 +67,8 @@ class ExperienceReplicator:
         self._catching_up_until: float | None = math.inf  # the deadline of the initial catch-up; None once it is over
         # the logs that were fetched up to their high-water mark during catch-up
         self._reached: set[ExperienceLogId] = set()
+        # The high-water mark of each log at its first request during catch-up. A slow link may never reach later ones.
+        self._catch_up_lengths: dict[ExperienceLogId, int] = {}
         # The logs to announce in the next digests. A dictionary keeps its order, so a seed always gives the same
         # messages.
         self._unannounced: dict[ExperienceLogId, None] = {}
@@ -84,6 +88,7 @@ class ExperienceReplicator:
             self._known[log] = self._known.pop(log)  # The logs take turns.
             self._unannounced[log] = None
         self._has_distant_nodes = has_distant_nodes
+        self._mark_slow_sources()
         self._has_changes = True
 
     # ---- from the learner ------------------------------------------------------------------------
@@ -125,9 +130,17 @@ class ExperienceReplicator:
                 node.rounds[entry.rank] = entry
                 self._has_changes |= now < self._relays_until
 
-    def on_request(self, member: Member, request: TransitionsRequest) -> None:
+    def on_request(self, member: Member, request: TransitionsRequest, now: float) -> None:
         """Sends the requested transitions. If they aren't stored, sends the next stored ones of that experience log."""
-        (_, first, data), _ = self._store.read(request.log, request.first, PAYLOAD_BYTES)
+        bytes_max = min(request.bytes_max, PAYLOAD_BYTES)
+        length = self._store.length(request.log)
+        (_, first, data), serials = self._store.read(request.log, request.first, bytes_max)
+        stop = first + len(serials)
+        # A peer that is still catching up has no slots, and must not pause this node.
+        peer_round = self._node.round_of(member)
+        if self._is_own(request.log) and stop > self._served_until and peer_round is not None and peer_round.slots:
+            self._served_until = stop
+            self.congested_until = now + 2 * self._node.settings.chunk_s if stop < length else -math.inf
         header = TransitionsData(session=member.session_in, log=request.log, first=first, checksum=checksum(data))
         if self._node.answer(member, header, PayloadRef("bytes", data=data)):
             self._node.counters["bytes_sent"] += len(data)
@@ -138,12 +151,14 @@ class ExperienceReplicator:
         A reply after the timeout is accepted, too, or a slow connection would never deliver anything.
         """
         log = message.log
-        announced_length = 0
-        if member in self._requests and self._requests[member].log == log:
-            announced_length = self._requests[member].length
-            weight = _SMOOTHING if self.round_trip_s else 1.0
-            self.round_trip_s += weight * (now - self._requests.pop(member).sent_at - self.round_trip_s)
         data = bytes(payload or b"")
+        if member in self._requests and self._requests[member].log == log:
+            elapsed_s = now - self._requests.pop(member).sent_at
+            member.chunk_size.record(len(data), elapsed_s, self._node.settings.chunk_s)
+            self._record_fetch(member, elapsed_s)
+            if not member.is_slow_source:
+                weight = _SMOOTHING if self.round_trip_s else 1.0
+                self.round_trip_s += weight * (elapsed_s - self.round_trip_s)
         if len(data) % self._store.step_bytes or checksum(data) != message.checksum:
             self._node.counters["rejected_steps"] += 1
             self._node.members.quarantine(member, now)
@@ -162,8 +177,22 @@ class ExperienceReplicator:
         if self._catching_up_until is not None and log not in self._reached:
             self._catching_up_until = now + self._node.settings.exchange_timeout_s
             has_room = len(data) + self._store.step_bytes <= PAYLOAD_BYTES
-            if has_room and self._store.length(log) >= announced_length:  # A chunk also ends at a gap in the log.
+            # A chunk also ends at a gap in the log, and at the size that suits the link.
+            if has_room and self._store.length(log) >= self._catch_up_lengths.get(log, 0):
                 self._reached.add(log)
+
+    def _record_fetch(self, member: Member, elapsed_s: float) -> None:
+        member.fetch_s = smoothed_s(member.fetch_s, elapsed_s)
+        self._mark_slow_sources()
+
+    def _mark_slow_sources(self) -> None:
+        """Decides which peers deliver transitions slowly. On a saturated link, a request takes about ``chunk_s``."""
+        node = self._node
+        min_s = node.settings.chunk_s / 2
+        for member in node.members:
+            member.is_slow_source = member.fetch_s > min_s and member.fetch_s > slow_above_s(
+                [peer.fetch_s for peer in node.live() if peer is not member], min_s
+            )
 
     # ---- after every event -----------------------------------------------------------------------
 
@@ -178,6 +207,9 @@ class ExperienceReplicator:
         node = self._node
         for member, request in list(self._requests.items()):
             is_overdue = now >= request.sent_at + node.settings.exchange_timeout_s
+            if is_overdue:
+                member.chunk_size.record_timeout()
+                self._record_fetch(member, now - request.sent_at)
             if is_overdue or member.session_out != request.session or not node.members.is_reachable(member, now):
                 member.ahead.pop(request.log, None)  # Ask other peers until this one announces the log again.
                 del self._requests[member]
@@ -186,13 +218,26 @@ class ExperienceReplicator:
         node.rng.shuffle(idle)
         for member in idle:
             member.ahead = {log: length for log, length in member.ahead.items() if length > self._store.length(log)}
-            if missing := [log for log in member.ahead if log not in requested]:
+            missing = [log for log in member.ahead if log not in requested]
+            if member.is_slow_source:
+                fast_peers = [peer for peer in node.reachable(now) if not peer.is_slow_source]
+                missing = [log for log in missing if not any(self._is_ahead(peer, log) for peer in fast_peers)]
+            if missing:
                 log = node.rng.choice(missing)
                 requested.add(log)
-                self._requests[member] = _Request(log, member.session_out, now, member.ahead[log])
-                node.send(
-                    member, TransitionsRequest(session=member.session_out, log=log, first=self._store.length(log))
-                )
+                self._request(member, log, now)
+
+    def _is_ahead(self, member: Member, log: ExperienceLogId) -> bool:
+        return member.ahead.get(log, 0) > self._store.length(log)
+
+    def _request(self, member: Member, log: ExperienceLogId, now: float) -> None:
+        self._requests[member] = _Request(log, member.session_out, now)
+        if self._catching_up_until is not None:
+            self._catch_up_lengths.setdefault(log, member.ahead[log])
+        request = TransitionsRequest(
+            session=member.session_out, log=log, first=self._store.length(log), bytes_max=member.chunk_size.nbytes
+        )
+        self._node.send(member, request)
 
     def _deliver(self, now: float) -> None:
         """Notifies the learner of new transitions, at first only once this node has caught up with its peers' logs."""
@@ -246,8 +291,10 @@ class ExperienceReplicator:
 
         It rejects those for the log that it writes itself, and for a new log if it already stores ``LOGS_MAX`` logs.
         """
-        is_own = log == (self._node.rank, self._node.round.log)
-        return not is_own and (log in self._known or len(self._known) < LOGS_MAX)
+        return not self._is_own(log) and (log in self._known or len(self._known) < LOGS_MAX)
+
+    def _is_own(self, log: ExperienceLogId) -> bool:
+        return log == (self._node.rank, self._node.round.log)
 
     def _note_growth(self, log: ExperienceLogId) -> None:
         if log not in self._known and len(self._known) == LOGS_MAX - 1:

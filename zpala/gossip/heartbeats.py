@@ -294,6 +294,8 @@ class _Urgent(NamedTuple):
     rounds: tuple[tuple[int, BatchRoundStatus], ...] = ()
     leading: int = -1
     verdict: Verdict = NO_STANDING.verdict
+    slow_sources: tuple[int, ...] = ()
+    congested: bool = False
 
 
 class Heartbeats:
@@ -365,7 +367,12 @@ class Heartbeats:
         # A node that loads a peer's state is not ACTIVE, but it still collects transitions, so its round counts.
         rounds += [(rank, node.rounds[rank].round) for rank, *_ in self._detector.others(now) if rank in node.rounds]
         leader = node.leader(now)
-        return urgent._replace(rounds=tuple(rounds), leading=-1 if leader is None else node.version_of(leader))
+        return urgent._replace(
+            rounds=tuple(rounds),
+            leading=-1 if leader is None else node.version_of(leader),
+            slow_sources=tuple(member.rank for member in node.members if member.is_slow_source),
+            congested=now < self._logs.congested_until,
+        )
 
     def send_view(self, now: float) -> None:
         node = self._node
@@ -398,6 +405,7 @@ class Heartbeats:
             exchange_p50_s=self._exchanges.median_s,
             round_trip_s=self._logs.round_trip_s or FIRST_ROUND_TRIP_S,
             bytes_sent=counters["bytes_sent"],
+            state_bytes=counters["state_bytes_max"],
             unknown=now < node.unknown_until,
             return_mean=episodes.return_mean(),
             return_count=episodes.count,

@@ -19,20 +19,20 @@ from dataclasses import dataclass, field, fields
 from enum import StrEnum
 
 from zpala.gossip import messages as m
+from zpala.gossip.chunks import ChunkSize
 from zpala.gossip.events import ExitWithError, Outbox, PayloadRef, SendReply, SendRequest
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.phases import ACTIVE, COMMITTED, ENDED, LEARNING, TRANSITIONS, Phase, PhaseTrigger
 from zpala.gossip.settings import DRAIN_DISTANCE, GossipSettings
+from zpala.gossip.slow_peers import SLOW_EXCHANGE_MIN_S, SLOW_SHARE, slow_above_s
 
 # The first updates may take long because of compilation. Before a learner has made this many, it
 # doesn't count as stalled, and no node waits for it.
 WARM_UPDATES = 10
-# After this many unanswered offers in a row, the learner doesn't wait for the peer.
-UNANSWERED_MAX = 3
 # A learner has stalled if it makes no update for this many of its usual update periods.
 STALL_PERIODS = 20
 # The status "averaged with 3/3" counts the exchanges within this time, or within three updates of
-# either node or the longest possible exchange if those take longer.
+# either node or the pause after a slow exchange if those take longer.
 AVERAGED_WITHIN_S = 30.0
 AVERAGED_WITHIN_UPDATES = 3
 # One measured update period counts as at most this multiple of the peer's mean period.
@@ -64,12 +64,19 @@ class PeerProcessState:
     run_id: bytes = b""  # It is empty while the peer waits for a run.
     heard_at: float = 0.0
     progress_at: float = 0.0  # the time at which the peer last reported a new update or phase
+    progress_at_update: int = 0  # the number of this node's updates at that time
     update_period_s: float = 0.0  # a running mean; 0.0 until it is known
     mixed_version: int = -1  # the peer's highest version in an exchange with this node
     own_mixed_version: int = -1  # this node's version in the last exchange with the peer
     averaged_at: float = -math.inf  # the time of the last exchange with this node
     averaged_at_update: float = -math.inf  # the number of this node's updates at that time
-    unanswered: int = 0  # the number of consecutive offers that the peer has left unanswered
+    averaging_s: float = 0.0  # the duration of that exchange
+    exchange_s: float = 0.0  # the mean duration of exchanges, failed ones included; 0.0 until it is known
+    is_slow: bool = False  # whether exchanges with the peer are slow; see ``slow_peers``
+    is_blocked: bool = False  # whether the last exchange or offer has shown that the peer can't average soon
+    fetch_s: float = 0.0  # the mean duration of a request for transitions; 0.0 until it is known
+    is_slow_source: bool = False  # whether these requests are slow
+    chunk_size: ChunkSize = field(default_factory=ChunkSize)
     avoid_until: float = 0.0  # The peer gets no offer before this time.
     stale_backoff_s: float = 0.0  # the back-off after an exchange that brought no newer version
     strikes: int = 0  # the number of consecutive invalid snapshots or log chunks
@@ -248,8 +255,10 @@ class Membership:
 
     def is_stalled(self, member: Member, now: float) -> bool:
         """Returns whether the peer's learner hangs, even if the peer's proxy thread still sends heartbeats."""
-        limit_s = max(self._settings.dead_s, STALL_PERIODS * member.update_period_s)
-        return member.updates >= WARM_UPDATES and now - member.progress_at > limit_s
+        return member.updates >= WARM_UPDATES and self.lacks_progress(member, now)
+
+    def lacks_progress(self, member: Member, now: float) -> bool:
+        return now - member.progress_at > max(self._settings.dead_s, STALL_PERIODS * member.update_period_s)
 
     def quarantine(self, member: Member, now: float) -> None:
         member.quarantined_until = now + QUARANTINE_S * 2 ** min(member.strikes, 10)
@@ -271,7 +280,7 @@ class Membership:
             and self.is_reachable(member, now)
             and member.reported_state.phase in LEARNING
             and not member.reported_state.finish_reason
-            and member.unanswered < UNANSWERED_MAX
+            and not (member.is_slow or member.is_blocked)
             and not self.is_stalled(member, now)
         )
 
@@ -298,6 +307,8 @@ class LocalNodeState:
     standing: m.Standing = m.NO_STANDING  # Only ``plausibility`` changes it.
     finish_reason: str = ""
     learner_waits: bool = False  # whether the learner is at its staleness limit
+    slow_exchange_from: float = math.inf  # the time from which the current exchange counts as slow
+    slow_share_used_until: float = -math.inf  # Until then, this node doesn't average with slow peers.
     has_extra_state: bool = False  # whether a state transfer has extra state besides the vectors
     shares_steps: bool = False  # whether the nodes share their transitions; see ``experience_replication``
     rounds: dict[int, m.BatchRoundEntry] = field(default_factory=dict)  # the latest round status of each rank
@@ -386,7 +397,7 @@ class LocalNodeState:
     def averaged_within_s(self) -> float:
         """The seconds for which a parameter exchange counts as recent.
 
-        This is at least three exchange timeouts, because one exchange can last that long; see ``exchange``.
+        This is at least three exchange timeouts, because an exchange without progress can last that long.
         """
         return max(AVERAGED_WITHIN_S, 3 * self.settings.exchange_timeout_s)
 
@@ -396,8 +407,26 @@ class LocalNodeState:
         updates_since = self.progress.updates - member.averaged_at_update
         if member.live and updates_since < AVERAGED_WITHIN_UPDATES:
             return True
-        within_s = max(self.averaged_within_s, AVERAGED_WITHIN_UPDATES * member.update_period_s)
-        return now - member.averaged_at <= within_s
+        updates_s = AVERAGED_WITHIN_UPDATES * member.update_period_s
+        return now - member.averaged_at <= max(self.averaged_within_s, updates_s, 2 * member.averaging_s / SLOW_SHARE)
+
+    def slow_exchange_above_s(self, member: Member | None, now: float) -> float:
+        """Returns the duration above which an exchange is slow, compared with the working peers except ``member``."""
+        others = [peer for peer in self.reachable(now) if peer is not member and peer.learns]
+        working = [peer for peer in others if peer.reported_state.phase in ACTIVE and not self.hangs(peer, now)]
+        return slow_above_s([peer.exchange_s for peer in working], SLOW_EXCHANGE_MIN_S)
+
+    def has_used_share(self, member: Member, now: float) -> bool:
+        """Returns whether the peer is slow, and slow peers have had their share of this node's training time."""
+        return member.is_slow and now < self.slow_share_used_until and self.phase in LEARNING
+
+    def hangs(self, member: Member, now: float) -> bool:
+        """Returns whether the peer's learner has stood still for long while this node's has gone on.
+
+        Unlike ``Membership.is_stalled``, this covers the peer's first updates, and a pause of all nodes doesn't count.
+        """
+        own_updates = self.progress.updates - member.progress_at_update
+        return own_updates >= STALL_PERIODS and self.members.lacks_progress(member, now)
 
     def in_run(self) -> list[Member]:
         """Returns the peers that have this node's run id."""
@@ -427,7 +456,7 @@ class LocalNodeState:
 
     def eligible(self, now: float) -> tuple[int, ...]:
         """Returns the peer ranks that the learner may wait for when it has made too many updates without averaging."""
-        if self.phase not in LEARNING or not self.averages:
+        if self.phase not in LEARNING or not self.averages or now >= self.slow_exchange_from:
             return ()
         return tuple(peer.rank for peer in self.in_run() if self.members.may_wait_for(peer, now))
 
@@ -454,4 +483,5 @@ class LocalNodeState:
     def leader(self, now: float) -> Member | None:
         """Returns the reachable neighbour with the most-trained model. Nodes that only collect data don't count."""
         learners = [peer for peer in self.reachable(now) if peer.learns and peer.reported_state.phase in ACTIVE]
+        learners = [peer for peer in learners if not peer.is_slow_source]  # Copying would stall this node.
         return max(learners, key=self.version_of, default=None)

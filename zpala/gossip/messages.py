@@ -3,7 +3,7 @@
 An "up" message travels from the sender's DEALER socket to the receiver's ROUTER socket. It is one
 frame of at most ``UP_MAX`` bytes, and never contains a tensor. A "down" message is an answer from
 the ROUTER to the DEALER that asked. Only DATA, STATE_DATA and STEPS_DATA carry tensors, in their
-last frame.
+last frame. Each has one chunk of a payload; see ``chunks``.
 
 ========== ==== ==============================================================================
 message    dir. meaning
@@ -14,6 +14,7 @@ REJECT     down says why a message can't be used
 HEARTBEAT  up   reports the progress of the sender, and of the other nodes that it knows
 OFFER      up   asks for the peer's parameters, to average with them
 DATA       down carries the sender's parameters, frozen for exchange ``xid``
+DATA_REQ   up   asks for the next chunk of these parameters
 DONE       down commits the exchange ``xid``, or declines or aborts it with a reason
 STATE_REQ  up   asks for one part of the parameters and optimiser state, for a node that joins
 STATE_DATA down carries that part, or the first part of a newer state
@@ -32,7 +33,8 @@ echo the session, so that a restarted node ignores replies to its previous proce
 
 An *incarnation* is a number that grows with every restart of a node. A *version* is the number of updates in a
 model. If the nodes share their transitions, it is the number of env_steps that the model has learned from. A
-*checksum* is the xxh3_64 digest of the frame that follows the message.
+*checksum* is the xxh3_64 digest of a whole payload. ``bytes_max`` is the size of the chunk that the sender asks for,
+and ``remaining_bytes`` counts the payload's bytes after this chunk.
 """
 
 from __future__ import annotations
@@ -365,6 +367,7 @@ class ExchangeOffer:
     session: Count
     xid: ExchangeId
     version: Count
+    bytes_max: Count = COUNT_MAX
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -377,20 +380,33 @@ class ExchangeData:
     checksum: Count
     usual_distance: Magnitude = 0.0  # See ``plausibility.ExchangeSide`` for these two fields.
     jump: Magnitude = 0.0
+    remaining_bytes: Count = 0
+    bytes_max: Count = COUNT_MAX
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExchangeDataRequest:
+    """Asks a peer for the next chunk of its parameters in an exchange, from the byte ``offset`` on."""
+
+    session: Count
+    xid: ExchangeId
+    offset: Count
+    bytes_max: Count
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExchangeDone:
     """Ends a parameter exchange between two nodes. The ``reason`` is empty on success.
 
-    An offer to average is declined with "busy", "deltas", "buffers", "not_running" or "leaving". An exchange
-    fails with "timeout", "late", "connection", "size", "checksum", "nonfinite", "version",
+    An offer to average is declined with "busy", "deltas", "buffers", "not_running", "slow" or "leaving". An
+    exchange fails with "timeout", "late", "connection", "size", "checksum", "nonfinite", "version",
     "sender_outdated" or "receiver_outdated".
     """
 
     session: Count
     xid: ExchangeId
     reason: Word = ""
+    busy_ms: Count = 0  # the expected duration of the sender's exchange with another node, if it has one
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -405,6 +421,8 @@ class TrainingStateRequest:
     state_id: Count = 0  # 0 asks for the first part of any recent state.
     part: Part = 0
     age_max_ms: Count = 0  # The peer may send an outdated state only if it was captured within this time.
+    offset: Count = 0  # the first byte within the part
+    bytes_max: Count = COUNT_MAX
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -419,6 +437,8 @@ class TrainingStateData:
     version: Count
     optimizer_steps: Count
     processes: ProcessEntries
+    offset: Count = 0
+    remaining_bytes: Count = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -441,6 +461,7 @@ class TransitionsRequest:
     session: Count
     log: ExperienceLogId
     first: Count
+    bytes_max: Count = COUNT_MAX
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -511,6 +532,7 @@ UpMessage = (
     | StopNodeRequest
     | ExperienceLogDigest
     | TransitionsRequest
+    | ExchangeDataRequest
 )
 DownMessage = Welcome | Reject | ExchangeData | ExchangeDone | TrainingStateData | Leave | Status | TransitionsData
 Message = UpMessage | DownMessage

@@ -3,7 +3,7 @@
 This module runs in the proxy thread. ``Topology.repair_peers`` computes the neighbours from the set of live nodes.
 A node judges its peers by its direct connections, and other nodes by relayed heartbeats. It then dials every node
 whose liveness affects the result, including the missing ones. So a wrong assumption is corrected, and a missing
-node is noticed when it returns.
+node is noticed when it returns. A peer whose learner hangs counts as missing, because no parameters pass through it.
 
 Two nodes may compute different neighbours, for example if only one of them has lost its connection to a third node.
 So each node says in its HELLO and heartbeats whether it needs the other, and they disconnect only when neither
@@ -88,7 +88,7 @@ class OverlayRepair:
         if member.verdict.state is VerdictState.DISPUTED and not self._node.finish_reason:
             return False  # It may never average again, so it must not separate the other nodes.
         if member.live and member.established:
-            return True
+            return not self._node.hangs(member, now)
         return member.is_connecting(now) and (member.live or member.is_expected)
 
     def _apply_rule(self, presence: dict[int, bool], now: float) -> None:

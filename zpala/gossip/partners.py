@@ -1,6 +1,7 @@
 """Chooses when this node starts an exchange, and with which peer.
 
-This module runs in the proxy thread. The module ``exchange`` carries the exchange out.
+This module runs in the proxy thread. The module ``exchange`` carries the exchange out, and ``slow_peers`` explains
+how slow peers are treated.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from zpala.gossip.growing_batch import exchanges_per_update
 from zpala.gossip.membership import LocalNodeState, Member
 from zpala.gossip.phases import ENDED
 from zpala.gossip.plausibility import Plausibility
+from zpala.gossip.slow_peers import FIRST_DURATION_S, SLOW_EXCHANGE_MIN_S, SLOW_SHARE, smoothed_s
 from zpala.gossip.startup import Startup
 
 BURST_S = 1.0  # The rate limit is a token bucket, which saves unused CPU budget for at most this time.
@@ -22,9 +24,8 @@ NOT_NOW_S = 0.1  # The back-off of offers to a peer whose learner is behind or h
 # The back-off of urgent offers to a peer without new parameters. It doubles up to the maximum.
 STALE_BACKOFF_FIRST_S = 0.002
 STALE_BACKOFF_MAX_S = 0.05
-# The back-off of offers to a peer that doesn't answer in time. It doubles up to the maximum.
-AVOID_S = 1.0
-AVOID_MAX_S = 30.0
+AVOID_S = 1.0  # The back-off of offers to a peer whose parameters are too distant.
+SLOW_LOGGED_S = 1.0  # A slow peer is logged once, when an exchange with it has taken this long.
 BAD_DATA = frozenset({"size", "checksum", "nonfinite"})
 
 
@@ -108,6 +109,7 @@ class PartnerSelector:
         self._exchanges = exchanges
         self._startup = startup
         self._plausibility = plausibility
+        self._logged_slow: set[int] = set()
         exchanges.ended = self._on_ended
 
     def offer(self, now: float) -> None:
@@ -124,6 +126,7 @@ class PartnerSelector:
         same_run = node.in_run()
         possible = [member for member in same_run if node.members.can_offer_to(member, now)]
         if not draining:
+            possible = [member for member in possible if not node.has_used_share(member, now)]
             possible = [member for member in possible if node.can_average(node.version, node.version_of(member))]
         if not possible:
             pause_ends = (peer.avoid_until for peer in same_run if peer.avoid_until > now)
@@ -151,6 +154,44 @@ class PartnerSelector:
         # With shared transitions, one exchange follows every update.
         return possible if self._node.shares_steps and self.pacing.has_new_snapshot else []
 
+    # ---- slow peers ------------------------------------------------------------------------------
+
+    def mark_slow_peers(self, now: float) -> None:
+        """Decides anew which peers are slow, because the others may have changed, died or come back."""
+        node = self._node
+        for member in node.members:
+            may_be_slow = member.exchange_s > SLOW_EXCHANGE_MIN_S
+            member.is_slow = may_be_slow and member.exchange_s > node.slow_exchange_above_s(member, now)
+
+    def _record_duration(self, exchange: Exchange, now: float) -> None:
+        """Updates the peer's mean duration of exchanges. If the peer is slow, the slow peers' share is used up."""
+        node = self._node
+        member = exchange.peer
+        duration_s = now - exchange.started_at
+        was_declined = exchange.refused_by_peer and exchange.snapshot is None
+        if exchange.added:
+            member.averaging_s = duration_s
+            member.exchange_s = smoothed_s(member.exchange_s, duration_s)
+        elif was_declined or duration_s <= max(member.exchange_s, SLOW_EXCHANGE_MIN_S):
+            return  # An early failure says nothing about the link.
+        else:
+            member.exchange_s = smoothed_s(member.exchange_s or FIRST_DURATION_S, duration_s)
+        self.mark_slow_peers(now)
+        if not member.is_slow:
+            return
+        node.slow_share_used_until = now + member.exchange_s * (1 / SLOW_SHARE - 1)
+        if exchange.added and duration_s >= SLOW_LOGGED_S and member.rank not in self._logged_slow:
+            self._logged_slow.add(member.rank)
+            text = f"averaging with {node.name(member)} took {duration_s:.1f} s"
+            node.out.log("info", f"{text}; slow peers get at most {SLOW_SHARE:.0%} of this node's time")
+
+    def _is_blocked(self, exchange: Exchange, now: float) -> bool:
+        """Returns whether the peer hasn't answered, can't average at all, or is occupied by a slow exchange."""
+        if exchange.reason in (TIMEOUT, "late", "not_running"):
+            return True
+        busy_s = exchange.peer_busy_s
+        return busy_s > SLOW_EXCHANGE_MIN_S and busy_s > self._node.slow_exchange_above_s(None, now)
+
     # ---- after an exchange -----------------------------------------------------------------------
 
     def _on_ended(self, exchange: Exchange, now: float) -> None:
@@ -158,6 +199,8 @@ class PartnerSelector:
         member = exchange.peer
         reason = exchange.reason
         started_here = exchange.xid.rank == node.rank
+        self._record_duration(exchange, now)
+        member.is_blocked = self._is_blocked(exchange, now)
         if exchange.added:
             self._on_averaged(exchange, started_here, now)
         elif reason in (SENDER_OUTDATED, RECEIVER_OUTDATED):
@@ -171,15 +214,11 @@ class PartnerSelector:
         elif started_here:
             self.pacing.has_new_snapshot = True
             if reason != CONNECTION:
-                self.pacing.not_before = now + node.rng.uniform(1.0, 3.0) * self._exchanges.median_s
-            if reason in ("deltas", "not_running", "leaving", "version"):
+                # The median may come from slow peers, which must not delay the offers to the others.
+                usual_s = min(self._exchanges.median_s, member.exchange_s or FIRST_DURATION_S)
+                self.pacing.not_before = now + node.rng.uniform(1.0, 3.0) * usual_s
+            if reason in ("deltas", "not_running", "leaving", "version", "slow"):
                 member.avoid_until = now + NOT_NOW_S
-            # This node must not wait for a peer that doesn't answer.
-            if reason in (TIMEOUT, "late", "not_running"):
-                member.unanswered += 1
-            if reason in (TIMEOUT, "late"):
-                back_off_s = AVOID_S * 2 ** min(member.unanswered, 10)
-                member.avoid_until = now + min(AVOID_MAX_S, back_off_s)
 
     def _on_averaged(self, exchange: Exchange, started_here: bool, now: float) -> None:
         member = exchange.peer
@@ -187,7 +226,6 @@ class PartnerSelector:
         member.averaged_at = now
         member.averaged_at_update = self._node.progress.updates
         member.strikes = 0
-        member.unanswered = 0
         member.own_mixed_version = exchange.version
         if exchange.final:
             self._node.members.record_final_exchange(member, exchange.distance)

@@ -24,8 +24,11 @@ things happens:
   heartbeat, and drains with them. DRAINED neighbours return to FINISHED until their parameters
   have converged again.
 * The peers leave first: by DRAIN_TIMEOUT, or before they have learned that the node is JOINING.
-  DONORS_LOST takes the node back to WAITING, where it behaves like a node that has come after the
-  end: it waits for others, and may start a run.
+  DONORS_LOST takes the node back to WAITING. If a peer has reported a ``finish_reason``, END_MISSED
+  follows, and the node ends without training.
+
+If the donors were stopped or have died instead, the node waits for the run to come back. It starts
+no new run in its place, unless nothing is lost by that; see ``Startup._may_start``.
 
 Adding a phase
 --------------
@@ -65,6 +68,7 @@ class PhaseTrigger(Enum):
     STATE_OUTDATED = "it is outvoted, its model is outdated, or two runs merge"
     COPY_CANCELLED = "no peer can send its state, or the learner has finished"
     # ``shutdown`` fires these.
+    END_MISSED = "the run has ended before its model was copied"
     LEARNER_FINISHED = "the run has ended, and the learner has made its last update"
     CONVERGED = "all neighbours have finished, with nearly its parameters"
     CONVERGENCE_LOST = "a neighbour has other parameters, or has not finished"
@@ -73,7 +77,7 @@ class PhaseTrigger(Enum):
     STOP_REQUESTED = "this node alone is stopped, for example by a signal"
     EXCHANGE_ENDED = "no exchange is open, or the wait for it has timed out"
     # ``LocalNodeState.fail`` fires this.
-    FATAL_ERROR = "its settings, run or rank conflict with a peer's, or it is outvoted repeatedly"
+    FATAL_ERROR = "it conflicts with a peer's settings, run or rank, is outvoted repeatedly, or has lost its run"
 
 
 _INTERRUPTIONS = {PhaseTrigger.STOP_REQUESTED: Phase.STOPPING, PhaseTrigger.FATAL_ERROR: Phase.HALTED}
@@ -82,6 +86,7 @@ TRANSITIONS: dict[Phase, dict[PhaseTrigger, Phase]] = {
     Phase.WAITING: {
         PhaseTrigger.RUN_STARTED: Phase.RUNNING,
         PhaseTrigger.RUN_FOUND: Phase.JOINING,
+        PhaseTrigger.END_MISSED: Phase.STOPPING,
         **_INTERRUPTIONS,
     },
     Phase.JOINING: {

@@ -113,7 +113,7 @@ class Protocol:
         self._plausibility = Plausibility(node, detector, history.magnitudes)
         self._exchanges = ExchangeCoordinator(node, memory.schema, self._pool, self._shadow, self._plausibility)
         known = self._known = ProcessTable(node, detector, goal.budget, history.resumed)
-        self._joiner = Joiner(node, memory.state_parts)
+        self._joiner = Joiner(node, memory.state_parts, memory.extra_bytes_max)
         self._donor = Donor(node, memory.state_parts, known)
         self._startup = Startup(node, known, self._joiner, self._donor, identity.run_id, history, cluster.start_limit_s)
         self._sessions = SessionHandshakes(node, cluster, self._exchanges, self._startup)
@@ -153,9 +153,9 @@ class Protocol:
 
     def payload_bytes(self, payload: PayloadRef) -> memoryview:
         if payload.source == "bytes":
-            return memoryview(payload.data)
+            return memoryview(payload.data)[payload.start : payload.stop]
         arrays = self.buffers if payload.source == "buffer" else self._donor.arrays
-        return arrays[payload.index].data.cast("B")
+        return arrays[payload.index].data.cast("B")[payload.start : payload.stop]
 
     def status(self, now: float) -> m.Status:
         node = self._node
@@ -247,6 +247,7 @@ class Protocol:
         while node.phase is not before:  # One event may cause several transitions.
             before = node.phase
             self._startup.step(now)
+            self._shutdown.check_missed_end(now)
             self._known.follow_run()
         if self._spreads_logs:
             self._logs.advance(now)
@@ -279,6 +280,7 @@ class Protocol:
                 self._exchanges.on_peer_silent(member, now)
         if node.committed:
             self._plausibility.judge(now)
+        self._partners.mark_slow_peers(now)
         self._shutdown.check_finish(now)
         self._heartbeats.send(now)
         self._warn_if_isolated(now)
@@ -296,6 +298,7 @@ class Protocol:
             and now - max(node.since, self._met_at) > node.averaged_within_s
             and bool(peers)
             and not any(node.averaged_with(peer, now) for peer in peers)
+            and not self._exchanges.has_long_transfer(now)
         )
         was_isolated = bool(self._isolation)
         self._isolation = self._describe_isolation() if isolated else ""
@@ -308,8 +311,8 @@ class Protocol:
             finding = "it hears no peer; check that it can connect to the addresses in hosts.txt"
         elif self._exchanges.has_timed_out:
             finding = (
-                f"exchanges time out; if sending the model twice takes {node.settings.exchange_timeout_s:g} s, "
-                "increase gossip.exchange_timeout_s"
+                f"exchanges time out, because nothing arrives for {node.settings.exchange_timeout_s:g} s; "
+                "check the network, or increase gossip.exchange_timeout_s"
             )
         else:
             finding = "it hears a peer, and no exchange has timed out; look for warnings in the log.txt of each node"
@@ -383,12 +386,14 @@ class Protocol:
                 self._on_heartbeat(member, message, now)
             case m.ExchangeOffer():
                 self._exchanges.on_offer(member, message, now)
+            case m.ExchangeDataRequest():
+                self._exchanges.on_data_request(member, message, now)
             case m.TrainingStateRequest() if node.active:
                 self._donor.on_request(member, message, now)
             case m.ExperienceLogDigest() if node.shares_steps and message.run_id == node.run_id:
                 self._logs.on_digest(member, message, now)
             case m.TransitionsRequest():
-                self._logs.on_request(member, message)
+                self._logs.on_request(member, message, now)
 
     def _on_heartbeat(self, member: Member, message: m.Heartbeat, now: float) -> None:
         if self._sessions.stays_in_another_run(message.reported_state.phase, message.run_id, now):
@@ -461,6 +466,8 @@ class Protocol:
 
     def _record_progress(self, member: Member, message: m.Hello | m.Welcome | m.Heartbeat, now: float) -> None:
         self._node.members.record_progress(member, message.reported_state, message.run_id, now)
+        if member.progress_at == now:
+            member.progress_at_update = self._node.progress.updates
         self._known.record_heartbeat(member.entry, member.run_id, now)
         self._shutdown.check_finish(now)
 

@@ -44,7 +44,7 @@ class GossipSettings(BaseModel):
         "nor a run after start_timeout_s ends with exit status 3.",
     )
     exchange_timeout_s: float = Field(
-        5.0, gt=0, description=("Timeout of averaging with a peer; must exceed the time to send the model twice.")
+        5.0, gt=0, description="Time without progress after which a transfer from or to a peer is given up."
     )
     dead_s: float = Field(
         5.0, gt=0, description=("Silence after which a peer counts as dead. Increase it for networks that often pause.")
@@ -57,6 +57,10 @@ class GossipSettings(BaseModel):
         "It has no effect if the batch grows with the nodes, as in the preset pala.",
     )
 
+    def config_fingerprint(self) -> dict[str, str]:
+        """Returns the timeouts, which must be equal on all nodes, because each node derives its peers' from its own."""
+        return {"gossip.dead_s": f"{self.dead_s:g}", "gossip.exchange_timeout_s": f"{self.exchange_timeout_s:g}"}
+
     @property
     def heartbeat_s(self) -> float:
         """The interval of heartbeats. Several may be lost before a peer is suspected."""
@@ -66,6 +70,11 @@ class GossipSettings(BaseModel):
     def suspect_s(self) -> float:
         """The silence after which other nodes neither average with a peer nor wait for it."""
         return 0.4 * self.dead_s
+
+    @property
+    def chunk_s(self) -> float:
+        """The time that one chunk of a transfer should take. It is well below both timeouts; see ``chunks``."""
+        return min(self.heartbeat_s, 0.2 * self.exchange_timeout_s)
 
     @property
     def max_wait_s(self) -> float:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 
 from zpala.gossip.episode_statistics import CRASHED_MAX
-from zpala.gossip.events import LeftRun
+from zpala.gossip.events import END_MISSED, LeftRun
 from zpala.gossip.exchange import ExchangeCoordinator
 from zpala.gossip.heartbeats import Heartbeats, ProcessTable
 from zpala.gossip.membership import LocalNodeState
@@ -62,6 +62,11 @@ class Shutdown:
             reasons.append(EndReason.TARGET)
         if reasons:
             node.finish_reason = reasons[0]
+
+    def check_missed_end(self, now: float) -> None:
+        """Makes this node leave if it has learned that the run which it tried to join is over."""
+        if self._node.finish_reason:
+            self.stop(PhaseTrigger.END_MISSED, END_MISSED, now)
 
     def _targets_reached(self, now: float) -> bool:
         if not self._goal.targets:

@@ -33,6 +33,7 @@ With shared transitions, only nodes with nearly equal versions average. A neighb
 version without new transitions from A: either the logs already contain the transitions of A's last update, or the
 neighbour loads A's state.
 
+No neighbour is eligible during an exchange with a slow peer; see ``slow_peers``.
 Failed neighbours stop being eligible after a local timeout (``Membership.may_wait_for``), and
 ``max_wait_s`` limits every single wait. A restarted peer may come back with smaller versions, so
 the version of a rank that is no longer eligible is forgotten. That version may then count as new

@@ -36,6 +36,8 @@ REJOIN_FAILURES = 3
 RUN_ID_PATTERN = re.compile("[0-9a-f]{16}")
 # Once a node has trained for this time plus ``ClusterSpec.start_limit_s``, it no longer switches to another run.
 YOUNG_S = 30.0
+# If the node that has started a run dies before it is copied, the others start anew within this share of the budget.
+RESTART_SHARE_MAX = 0.01
 
 
 def run_to_join(peers: Sequence[Member]) -> bytes:
@@ -82,6 +84,9 @@ class Startup:
         # The donor of the current rejoin. None means any peer.
         self._source: Member | None = None
         self._failures_before = 0  # The count of failed transfers when ``rejoin`` was called.
+        self._lost_run_id = b""  # The run whose donors have all gone while this node was JOINING.
+        self._saw_start = False  # Whether no donor had made an update when this node began to join.
+        self._may_replace_lost_run = True
 
     def deadline(self, now: float) -> float:
         if self._node.phase in COPYING:
@@ -126,7 +131,12 @@ class Startup:
         elif run_id:
             node.out.log("info", f"joining run {run_id.hex()}")
             node.run_id = run_id
+            self._saw_start = not any(peer.updates for peer in peers)
             node.fire(PhaseTrigger.RUN_FOUND, now)
+        elif self._lost_run_id and (reason := self._finish_reason_of(self._lost_run_id)):
+            node.finish_reason = reason
+        elif not self._may_start(len(seen) + 1):
+            self._give_up_if_due(now)
         elif not node.standing.verdict.is_trusted:
             return  # Another node starts the run.
         elif self._has_enough_nodes(len(seen) + 1, now) and leads(node.rank, node.version, seen):
@@ -156,6 +166,29 @@ class Startup:
                 ExitCode.NETWORK,
                 f"found neither a run nor the first node, {node.hosts[0].label}, within {limit_s:g} s, and "
                 "gossip.require_first_node forbids a start without it. Unless the run has ended, read that node's log.",
+            )
+
+    def _finish_reason_of(self, run_id: bytes) -> str:
+        """Returns why the run has ended according to any peer, even one that has left, or "" if none has said so."""
+        reasons = (peer.reported_state.finish_reason for peer in self._node.members if peer.run_id == run_id)
+        return next(filter(None, reasons), "")
+
+    def _may_start(self, connected: int) -> bool:
+        """Returns False while starting would spend the budget of a run again whose model an absent node may have.
+
+        A node that has lost its donors may start if it has a checkpoint of their run, if that run had only just begun,
+        or if all nodes are back.
+        """
+        return self._may_replace_lost_run or connected >= len(self._expected())
+
+    def _give_up_if_due(self, now: float) -> None:
+        node = self._node
+        if now >= node.since + self._settings.start_timeout_s:
+            node.fail(
+                ExitCode.NETWORK,
+                f"the other nodes of run {self._lost_run_id.hex()} stopped or died before this node had copied their "
+                f"model, and did not come back within {self._settings.start_timeout_s:g} s. This node has not trained. "
+                "Resume the other nodes, and then start this one again.",
             )
 
     def _has_enough_nodes(self, connected: int, now: float) -> bool:
@@ -198,7 +231,11 @@ class Startup:
         if any(member.established for member in node.live()):
             self._joiner.reset()
             return  # The faulty neighbours will be repaired, or will leave and get substitutes.
-        node.out.log("warning", "all other nodes of the run have left: waiting again")
+        if not self._finish_reason_of(node.run_id):
+            node.out.log("warning", "all other nodes of the run have left: waiting again")
+        has_just_begun = self._saw_start and self._known.total <= RESTART_SHARE_MAX * self._known.budget
+        self._may_replace_lost_run = has_just_begun or node.run_id == self._own_run_id
+        self._lost_run_id = node.run_id
         self._joiner.reset()
         node.run_id = b""
         node.fire(PhaseTrigger.DONORS_LOST, now)

@@ -1,23 +1,25 @@
 """State transfer: a node loads the parameters, optimiser state, version and counts of another.
 
 This module runs in the proxy thread. ``Joiner`` receives a state, and ``Donor`` sends one. The state is sent part
-by part, each with its checksum. The extra state, if there is any, is the last part. The other parts are vectors,
+by part, in ``chunks``, with checksums. The extra state, if there is any, is the last part. The other parts are vectors,
 for which both sides use the arrays ``TransferBuffers.state_parts`` (f32[numel]):
 
 * The joiner writes the received parts to these arrays. From ``LoadPeerState`` until the learner has loaded the
   state, the learner owns the arrays.
 * On the donor's side, the learner owns the arrays from ``CaptureTrainingState`` to ``StateCaptured``; then
-  transfers read them. A new state is captured only when no transfer is active. A node that has joined can serve the
-  state that it has received to other joiners.
+  transfers read them. Before a new state is captured, active transfers get a copy of the old one, so that a slow
+  joiner delays no other. A node that has joined can serve the state that it has received to other joiners.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 
 import numpy as np
 
+from zpala.gossip.chunks import Reassembly, chunk_end
 from zpala.gossip.events import CaptureTrainingState, LoadPeerState, PayloadRef, StateCaptured
 from zpala.gossip.heartbeats import ProcessTable
 from zpala.gossip.membership import LocalNodeState, Member
@@ -26,16 +28,17 @@ from zpala.gossip.snapshots import Vector, checksum
 
 FRESH_S = 1.0  # The longest time for which a state is reused although the learner has a newer one.
 PAUSE_S = 0.4  # The back-off after a failed transfer.
+TRIAL_CHUNKS = 4  # A donor's speed is judged after the time of this many chunks.
 
 
 class Joiner:
     """Downloads a peer's training state (parameters and optimiser state). If that fails, it tries another peer."""
 
-    def __init__(self, node: LocalNodeState, parts: Mapping[str, Vector]) -> None:
+    def __init__(self, node: LocalNodeState, parts: Mapping[str, Vector], extra_bytes_max: int) -> None:
         # The header of the last part, from the end of the transfer until the learner has loaded the state; else None.
         self.arrived: TrainingStateData | None = None
         self.extra_state = b""  # the extra state of the last complete transfer
-        self.give_up_at = math.inf  # the deadline for the next part
+        self.give_up_at = math.inf  # the deadline for the next chunk
         self._node = node
         self._parts = list(parts.items())
         self.donor: Member | None = None
@@ -43,6 +46,12 @@ class Joiner:
         self._failed_rank = -1  # The rank of the last donor whose transfer failed.
         self._state_id = 0  # With 0, the joiner accepts any state.
         self._part = 0
+        self._incoming = Reassembly(0)
+        self._part_bytes_max = [*(array.nbytes for array in parts.values()), extra_bytes_max]
+        self._received_bytes = 0  # in the current transfer
+        self._asked_at = 0.0
+        self._trial_ends_at = math.inf
+        self._trials: dict[Member, int] = {}  # the bytes that each donor had sent at the end of its trial
         self._search_at = -math.inf  # No donor is chosen before this time.
         self._request_session = 0  # The session of the last request. Only a new session can have lost that request.
 
@@ -51,6 +60,8 @@ class Joiner:
         self.arrived = None
         self.give_up_at = math.inf
         self.donor = None
+        self._trials.clear()
+        self._begin_part(0)
 
     def advance(self, donors: Collection[Member], now: float) -> None:
         """Drives the download of a training state: abandons a failed sender, and picks one of ``donors`` if needed.
@@ -64,8 +75,27 @@ class Joiner:
                 self._fail(donor, f"{self._node.name(donor)} {reason}", now)
             elif donor.session_out not in (0, self._request_session):
                 self._ask(donor, now)
+            elif now >= self._trial_ends_at:
+                self._end_trial(donor, donors, now)
         if self.donor is None and donors and now >= self._search_at:
-            self._choose(donors, now)
+            others = [member for member in donors if member.rank != self._failed_rank]
+            self._choose(others or donors, now)
+
+    def _end_trial(self, donor: Member, donors: Collection[Member], now: float) -> None:
+        """Tries one other donor if the transfer is slow, and returns to the first if that was much faster.
+
+        If both are slow, the slow link is probably this node's own.
+        """
+        self._trial_ends_at = math.inf
+        received_bytes = self._trials[donor] = self._received_bytes
+        if 2 * received_bytes >= sum(array.nbytes for _, array in self._parts):
+            return
+        if len(self._trials) == 1:
+            better = [member for member in donors if member is not donor]
+        else:
+            better = [member for member in donors if self._trials.get(member, 0) > 2 * received_bytes]
+        if better:
+            self._choose(better, now)
 
     def _is_gone(self, donor: Member, donors: Collection[Member]) -> bool:
         """Returns whether ``donor``, which sends its training state, has restarted, died or dropped out of ``donors``.
@@ -79,14 +109,17 @@ class Joiner:
         )
 
     def _choose(self, donors: Collection[Member], now: float) -> None:
-        others = [member for member in donors if member.rank != self._failed_rank]
-        candidates = sorted(others or donors, key=lambda member: member.rank)
-        donor = self._node.rng.choice(candidates)
+        donor = self._node.rng.choice(sorted(donors, key=lambda member: member.rank))
         self.donor = donor
         self._donor_incarnation = donor.incarnation
         self._state_id = 0
-        self._part = 0
+        self._trial_ends_at = math.inf
+        self._begin_part(0)
         self._ask_next(donor, now)
+
+    def _begin_part(self, part: int) -> None:
+        self._part = part
+        self._incoming = Reassembly(self._part_bytes_max[part])
 
     def _ask_next(self, donor: Member, now: float) -> None:
         self.give_up_at = now + 2 * self._node.settings.exchange_timeout_s
@@ -94,11 +127,14 @@ class Joiner:
 
     def _ask(self, donor: Member, now: float) -> None:
         self._request_session = donor.session_out
+        self._asked_at = now
         request = TrainingStateRequest(
             session=donor.session_out,
             state_id=self._state_id,
             part=self._part,
             age_max_ms=round(1000 * self._age_max_s(now)),
+            offset=self._incoming.offset,
+            bytes_max=donor.chunk_size.nbytes,
         )
         self._node.send(donor, request)
 
@@ -115,22 +151,37 @@ class Joiner:
         self._node.counters["adoption_failures"] += 1
         self._node.out.log("warning", f"copying the state of a running node failed: {reason}; trying the next one")
         self._failed_rank = donor.rank
+        donor.chunk_size.record_timeout()
         self._search_at = now + PAUSE_S
         self.reset()
 
     def on_data(self, member: Member, message: TrainingStateData, payload: memoryview | None, now: float) -> None:
-        """Checks and stores one part of the donor's training state, such as its parameters or an optimiser vector.
+        """Takes a chunk of the donor's training state, and checks each complete part, such as the parameters.
 
-        Then it requests the next part. After the last part, it tells the learner to load the state.
+        Then it requests the next chunk. After the last part, it tells the learner to load the state.
         """
         if member is not self.donor:
             return
+        chunk_s = self._node.settings.chunk_s
         # This is the first answer, or the donor no longer has the state that was asked for.
-        if message.part == 0 and message.state_id != self._state_id:
+        is_first = (message.part, message.offset) == (0, 0) and message.state_id != self._state_id
+        if is_first:
             self._state_id = message.state_id
-            self._part = 0
-        if (message.state_id, message.part) != (self._state_id, self._part):
+            self._received_bytes = 0
+            self._trial_ends_at = math.inf if member in self._trials else now + TRIAL_CHUNKS * chunk_s
+            self._begin_part(0)
+        if (message.state_id, message.part, message.offset) != (self._state_id, self._part, self._incoming.offset):
             return
+        if payload is not None:
+            if not is_first:  # The first answer may have waited for the donor's learner.
+                member.chunk_size.record(payload.nbytes, now - self._asked_at, chunk_s)
+            self._received_bytes += payload.nbytes
+            counters = self._node.counters
+            counters["state_bytes_max"] = max(counters["state_bytes_max"], self._received_bytes)
+            if message.remaining_bytes and self._incoming.add(payload, message.remaining_bytes):
+                self._ask_next(member, now)
+                return
+            payload = self._incoming.finish(payload)
         is_possible = max(message.version, message.optimizer_steps) <= STEPS_MAX
         is_intact = is_possible and self._store(payload, message.checksum)
         if not is_intact or message.run_id != self._node.run_id:
@@ -139,8 +190,8 @@ class Joiner:
             problem = "of another run" if is_intact else "damaged"
             self._fail(member, f"{name} of {self._node.name(member)} are {problem}", now)
             return
-        self._part += 1
-        if self._part < _part_count(self._node, len(self._parts)):
+        if self._part + 1 < _part_count(self._node, len(self._parts)):
+            self._begin_part(self._part + 1)
             self._ask_next(member, now)
             return
         self.reset()
@@ -173,6 +224,18 @@ def _intact_vector(payload: memoryview | None, nbytes: int, digest: int) -> Vect
     return vector if checksum(vector) == digest and np.isfinite(vector).all() else None
 
 
+@dataclass(slots=True, eq=False)
+class _HeldState:
+    """A training state that a donor serves."""
+
+    state_id: int
+    header: StateCaptured | TrainingStateData
+    extra_state: bytes
+    checksums: list[int]
+    since: float
+    copies: tuple[bytes, ...] = ()  # the vectors, once ``Donor.arrays`` are needed for a newer state
+
+
 class Donor:
     """Sends this node's training state (parameters and optimiser state) to any number of nodes that join."""
 
@@ -181,43 +244,38 @@ class Donor:
         self.arrays = tuple(parts.values())
         self._node = node
         self._known = known
-        self._checksums: list[int] = []
-        self._extra_state = b""
         self._state_id = 0
-        self._held: StateCaptured | TrainingStateData | None = None  # It describes the state in ``arrays``.
-        self._held_since = -math.inf
-        self._waiting: dict[int, Member] = {}  # The peers that wait for a newer state, by rank.
-        # The time of the last request of every active transfer, by (rank, incarnation).
-        self._transfers: dict[tuple[int, int], float] = {}
+        self._held: _HeldState | None = None  # the state in ``arrays``
+        # The peers that wait for a newer state, and their requests, by rank.
+        self._waiting: dict[int, tuple[Member, TrainingStateRequest]] = {}
+        # The state of every active transfer and the time of its last request, by the joiner's rank.
+        self._transfers: dict[int, tuple[_HeldState, float]] = {}
 
     def on_request(self, member: Member, request: TrainingStateRequest, now: float) -> None:
-        """Sends the requested part of this node's training state, if that state is still available.
+        """Sends the requested chunk of this node's training state, if that state is still available.
 
-        Otherwise it sends the first part of a recent state. The learner may have to capture such a state first.
+        Otherwise it sends the first chunk of a recent state. The learner may have to capture such a state first.
         """
         held = self._held
-        is_recent = now - self._held_since < request.age_max_ms / 1000
-        if held is not None and request.state_id == self._state_id:
-            self._send(member, request.part, now)
-        elif held is not None and (held.version == self._node.version or is_recent):
-            self._send(member, 0, now)
+        state, _ = self._transfers.pop(member.rank, (held, now))
+        if state is not None and request.state_id == state.state_id:
+            self._send(member, state, request, now)
+            return
+        request = replace(request, part=0, offset=0)
+        is_recent = held is not None and now - held.since < request.age_max_ms / 1000
+        if held is not None and (held.header.version == self._node.version or is_recent):
+            self._send(member, held, request, now)
         else:
-            # The peer starts over, so its old transfer must not delay the capture.
-            self._transfers.pop((member.rank, member.incarnation), None)
-            self._waiting[member.rank] = member
+            self._waiting[member.rank] = (member, request)
             self.advance(now)
 
     def advance(self, now: float) -> None:
-        """Asks the learner to copy its training state anew, if a peer waits for that and no transfer is active."""
+        """Forgets abandoned transfers, and asks the learner to copy its training state if a peer waits for that."""
+        for rank, (_, requested_at) in list(self._transfers.items()):
+            if now - requested_at > 2 * self._node.settings.exchange_timeout_s:
+                del self._transfers[rank]
         if self._waiting and not self.capturing and not self._node.standing.verdict.is_faulty:
-            timeout_s = self._node.settings.exchange_timeout_s
-            self._transfers = {
-                process: requested_at
-                for process, requested_at in self._transfers.items()
-                if now - requested_at < timeout_s
-            }
-            if not self._transfers:
-                self.capture()
+            self.capture()
 
     def withdraw(self) -> None:
         """Stops serving this node's training state to peers, because that state is about to be replaced."""
@@ -226,6 +284,8 @@ class Donor:
         self._transfers.clear()
 
     def capture(self) -> None:
+        if self._held is not None and any(state is self._held for state, _ in self._transfers.values()):
+            self._held.copies = tuple(array.tobytes() for array in self.arrays)
         self.capturing = True
         self._held = None
         self._state_id += 1
@@ -246,34 +306,39 @@ class Donor:
     def hold(self, state: StateCaptured | TrainingStateData, extra_state: bytes, now: float) -> None:
         """Begins to serve the training state that is now in ``arrays``, and sends its first part to waiting peers."""
         self._state_id += 1
-        self._held = state
-        self._held_since = now
-        self._extra_state = extra_state
-        self._checksums = [*map(checksum, self.arrays), checksum(extra_state)]
-        for member in self._waiting.values():
-            self._send(member, 0, now)
+        checksums = [*map(checksum, self.arrays), checksum(extra_state)]
+        self._held = _HeldState(self._state_id, state, extra_state, checksums, now)
+        for member, request in self._waiting.values():
+            self._send(member, self._held, request, now)
         self._waiting.clear()
 
-    def _send(self, member: Member, part: int, now: float) -> None:
-        held = self._held
+    def _send(self, member: Member, state: _HeldState, request: TrainingStateRequest, now: float) -> None:
+        part = request.part
         count = _part_count(self._node, len(self.arrays))
-        if held is None or member.link is None or part >= count:
+        if member.link is None or part >= count:
             return
-        self._transfers[member.rank, member.incarnation] = now
-        if part == count - 1:
-            del self._transfers[member.rank, member.incarnation]
-        payload = PayloadRef("bytes", data=self._extra_state)
         if part < len(self.arrays):
-            payload = PayloadRef("state", part)
-            self._node.counters["bytes_sent"] += self.arrays[part].nbytes
+            size = self.arrays[part].nbytes
+            payload = PayloadRef("bytes", data=state.copies[part]) if state.copies else PayloadRef("state", part)
+        else:
+            size = len(state.extra_state)
+            payload = PayloadRef("bytes", data=state.extra_state)
+        start = min(request.offset, size)
+        stop = chunk_end(start, request.bytes_max, size)
+        if part < count - 1 or stop < size:
+            self._transfers[member.rank] = (state, now)
+        if part < len(self.arrays):
+            self._node.counters["bytes_sent"] += stop - start
         data = TrainingStateData(
             session=member.session_in,
-            state_id=self._state_id,
+            state_id=state.state_id,
             part=part,
-            checksum=self._checksums[part],
+            checksum=state.checksums[part],
             run_id=self._node.run_id,
-            version=held.version,
-            optimizer_steps=held.optimizer_steps,
+            version=state.header.version,
+            optimizer_steps=state.header.optimizer_steps,
             processes=self._known.entries(now),
+            offset=start,
+            remaining_bytes=size - stop,
         )
-        self._node.answer(member, data, payload)
+        self._node.answer(member, data, replace(payload, start=start, stop=stop))

@@ -24,6 +24,7 @@ from zpala.environments.adapters.instance_identity import BLOCK, numbered_instan
 from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.errors import FINISHED_CODES, EnvironmentFailed, Error, ExitCode, Interrupted
 from zpala.gossip.codec import shortened
+from zpala.gossip.events import END_MISSED
 from zpala.gossip.messages import FINISH_REASONS, EndReason
 from zpala.gossip.plausibility import describe
 from zpala.gossip.protocol_arguments import ClusterSpec, StopConditions
@@ -405,13 +406,15 @@ class Node:
                 if rendezvous_client is not None:
                     rendezvous_client.connect(connection.proxy)
                     stack.callback(rendezvous_client.connect, None)
-                self._join()
-                # A finished run makes no update when it resumes, but its comparison with the controller may be due.
-                self._evaluations.updated(self._progress.cluster_env_steps, connection.view.lowest_rank)
-                reason = self._learner.train(self._after_update)
-                if rendezvous_client is not None:
-                    rendezvous_client.ignore_finish()
-                self._link.drain(reason)
+                if self._join():
+                    # A finished run makes no update when it resumes, but its comparison with the controller may be due.
+                    self._evaluations.updated(self._progress.cluster_env_steps, connection.view.lowest_rank)
+                    reason = self._learner.train(self._after_update)
+                    if rendezvous_client is not None:
+                        rendezvous_client.ignore_finish()
+                    self._link.drain(reason)
+                else:
+                    reason = EndReason(connection.view.finish_reason)
         except StopTraining:
             reason = EndReason.STOP
         except Interrupted:
@@ -421,7 +424,7 @@ class Node:
                 failure = error
         restore_loggers()
         missed = bool(self._config.run.targets) and reason is EndReason.BUDGET
-        if missed:
+        if missed and connection.drained != END_MISSED:
             self.report.check_targets()
         if failure is not None:
             log_error(failure)
@@ -437,8 +440,11 @@ class Node:
         _log.log(shutdown.level, "%s: %s; stopping", self._name, shutdown.cause)
         return EndReason.SIGNAL if shutdown.signal else EndReason.MEMORY
 
-    def _join(self) -> None:
-        """Waits for the other nodes to start the run, or loads a peer's training state if they already train."""
+    def _join(self) -> bool:
+        """Waits for the other nodes to start the run, or loads a peer's training state if they already train.
+
+        It returns False if their run has ended before that.
+        """
         setup = self._setup
         connection = self._connection
         self._shutdown.stop_file = None  # The port answers now, and a shared disk may be slow.
@@ -446,7 +452,10 @@ class Node:
         if len(self._hosts.present or self._hosts) > 1 and self._gossip.wait_for != 1:
             _log.info("%s: waiting for the other nodes, at most %g s", self._name, self._gossip.start_timeout_s)
         with waiting_for("the other nodes"):
-            connection.join()
+            has_joined = connection.join()
+        if not has_joined:
+            _log.warning("%s: the run ended before this node had copied its model, so it doesn't train", self._name)
+            return False
         if not self._has_started_before and connection.run_counts is not None and connection.run_counts.has_predecessor:
             self._has_started_before = True
             _log.info("%s has trained in this run with another directory: its simulators get new seeds", self._name)
@@ -468,6 +477,7 @@ class Node:
                 )
         self.report.start(time.monotonic())
         self._callbacks.start(self._progress.fraction)
+        return True
 
     def _after_update(self) -> bool:
         """Runs callbacks, evaluations and checkpoints. Returns whether a callback ends the run."""
@@ -542,7 +552,7 @@ class Node:
         self._call_back(self._callbacks.call, "on_run_end", reason.value)
         self._setup.probe.finished()
         self._obey_stop_file()
-        if reason in FINISH_REASONS and shutdown.exit_code in FINISHED_CODES:
+        if reason in FINISH_REASONS and shutdown.exit_code in FINISHED_CODES and self._connection.drained != END_MISSED:
             if self._rendezvous_client is not None and not saver.failed and not verdict.is_faulty:
                 self._rendezvous_client.finish()
             self._evaluations.finish(self._progress.cluster_env_steps, self._setup.interrupted)

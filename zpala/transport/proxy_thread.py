@@ -52,7 +52,7 @@ class Proxy:
 
     After ``start()``, only this thread may use ``protocol`` and its buffers, except for the buffers
     that one of its ``events`` lends to the training thread. The proxy takes over the socket of ``claim``.
-    ``dead_link_s`` must be longer than the longest exchange of parameters. When ``zpala stop``
+    ``dead_link_s`` must be longer than the longest wait within an exchange. When ``zpala stop``
     stops the node, the thread calls ``terminate``, which ends the process as SIGTERM does.
     """
 

@@ -95,13 +95,15 @@ class SharedBatch(SharingStrategy):
         """Returns whether a peer's cut-off for this batch, or a transition before that cut-off, has yet to arrive.
 
         The cut-off is the position in the peer's experience log at which its share of the batch ends. This node doesn't
-        wait for the cut-off of a peer whose model is more than half a batch behind or ahead.
+        wait for the cut-off of a peer whose model is more than half a batch behind or ahead. It waits for nothing from
+        a peer with a slow link, whose transitions enter later batches.
         """
         return any(
             self.steps.lengths[log] < peer.closed_at
             if peer.closed >= self._target
             else 2 * abs(self.progress.learned - peer.learned) <= self.size
             for log, peer in self._peers.items()
+            if log.rank not in self._view.slow_sources
         )
 
     # ---- policy lag ------------------------------------------------------------------------------

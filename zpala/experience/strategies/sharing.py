@@ -208,7 +208,7 @@ class SharingStrategy(Strategy):
     def may_step(self) -> bool:
         """Returns whether the environments may make another step.
 
-        Two limits apply: backpressure when learning lags behind, and a rate limit while the node has peers.
+        Two limits apply: backpressure when learning or the network lags behind, and a rate limit while there are peers.
         """
         now = self._clock()
         # Pending transitions that a neighbour has learned from are no backlog. The discount is capped, because they
@@ -218,6 +218,8 @@ class SharingStrategy(Strategy):
             self._paused_at = min(self._paused_at, now)
             return False
         self._paused_at = math.inf
+        if self._view.congested:  # Otherwise this node would run ahead on transitions that no peer has.
+            return False
         length = self.steps.lengths[self.log]
         if now >= self._window_ends_at:
             self._window_ends_at = now + 2 * self._view.round_trip_s + DIGEST_INTERVAL_S
