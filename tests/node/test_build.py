@@ -72,8 +72,8 @@ def test_another_algorithm_has_another_config_fingerprint(name: str) -> None:
     )
     if name in ("ppo", "dqn", "sac"):  # They share their steps.
         others.add("batch")
-    changed = {field for field, value in agreed("a2c", environment=environment).items() if found[field] != value}
-    defaults = {"optimizer"}  # each algorithm has its own
+    changed = {field for field, value in agreed("a2c", environment=environment).items() if found.get(field) != value}
+    defaults = ALGORITHMS["a2c"].Settings.model_fields.keys()  # each algorithm has its own
     assert changed - defaults == (others if name != "a2c" else set())
 
 
@@ -106,18 +106,35 @@ def test_nodes_with_an_algorithm_of_ones_own_agree_on_file_name_and_class(tmp_pa
         ("environment", "args", {"sutton_barto_reward": True}, {"environment"}),
         ("network", "normalize_observations", True, {"network", "layout"}),
         ("algorithm", "num_steps", 7, set()),
-        ("algorithm", "lr", 0.1, set()),
+        ("algorithm", "lr", 0.1, {"lr"}),
+        ("algorithm", "lr", [0.1, 0.0], {"lr"}),
+        ("algorithm", "entropy_coefficient", 0.5, {"entropy_coefficient"}),
+        ("algorithm", "max_grad_norm", 100.0, {"max_grad_norm"}),
+        ("gossip", "dead_s", 60.0, {"gossip.dead_s"}),
+        ("gossip", "exchange_timeout_s", 60.0, {"gossip.exchange_timeout_s"}),
         ("algorithm", "scale_with_nodes", False, {"scale_with_nodes"}),
         ("environment", "num_envs", 2, set()),
         ("run", "seed", 7, {"seed"}),
         ("run", "callbacks", ["zpala:Callback"], {"callbacks"}),
     ],
 )
-def test_settings_of_the_objective_must_be_equal_and_those_of_the_optimisation_need_not(
+def test_settings_of_the_run_must_be_equal_and_those_of_a_machine_need_not(
     section: str, field: str, value: object, differs: set[str]
 ) -> None:
     usual, found = agreed(), agreed("a2c", **{section: {field: value}})
     assert {name for name in usual if usual[name] != found[name]} == differs
+
+
+def test_schedule_functions_are_compared_by_their_values(tmp_path: Path) -> None:
+    rates = []
+    for folder, body in (("here", "1 - progress"), ("there", "1 - progress"), ("typo", "1 - progress**2")):
+        path = tmp_path / folder / "mine.py"
+        path.parent.mkdir()
+        path.write_text(f"def rate(progress):\n    return {body}")
+        rates.append(agreed(algorithm={"lr": f"{path}:rate"})["lr"])
+    assert rates[0] == rates[1]
+    assert "from 1 over 0.5 to 0" in rates[0]
+    assert "from 1 over 0.75 to 0" in rates[2]
 
 
 def test_settings_of_an_algorithm_of_ones_own_must_be_equal(tmp_path: Path) -> None:
@@ -287,7 +304,8 @@ def test_the_config_fingerprint_of_many_files_fits_into_a_message_and_covers_the
     before = agreed(environment={"id": f"{tmp_path}/line.py:make"})
     (tmp_path / f"{modules[-1]}.py").write_text("GOAL = 2")
     assert agreed(environment={"id": f"{tmp_path}/line.py:make"}) != before
-    assert len(before) <= ENTRIES_SENT_MAX
+    most_settings = max(len(algorithm.Settings.model_fields) for algorithm in ALGORITHMS.values())
+    assert len(before) - len(ALGORITHMS["a2c"].Settings.model_fields) + most_settings <= ENTRIES_SENT_MAX
     assert max(map(len, before)) <= WORD_MAX
     assert len(msgpack.packb(before)) < UP_MAX / 2
 

@@ -413,7 +413,7 @@ class SessionHandshakes:
         if field.endswith(".py") or field == GRAPH:
             advice = "copy the same version of the file to both"
         else:
-            advice = "start both with the same settings"
+            advice = "start both with the same settings; to change those of a run, stop all its nodes first"
         text = (
             f"{self._label(rank)}, line {self._node.hosts[rank].source_line} of hosts.txt, and "
             f'this node do not agree on "{field}": here it is {mine}, there {theirs}; {advice}'

@@ -5,6 +5,7 @@ It also computes the configuration fingerprint: the settings that must be equal 
 
 from __future__ import annotations
 
+import hashlib
 import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -33,7 +34,7 @@ from zpala.rl.compatibility import refuse_combinations
 from zpala.rl.learning.algorithm import Algorithm, Context
 from zpala.rl.learning.cuda_graphs import CudaRecorder, GraphExecutor
 from zpala.rl.learning.executor import Executor
-from zpala.rl.learning.hyperparameters import AlgorithmSettings, check_functions
+from zpala.rl.learning.hyperparameters import AlgorithmSettings, check_functions, schedules, value_at
 from zpala.rl.learning.off_policy import OffPolicy, ReplaySettings
 from zpala.rl.learning.optimizers import build_optimizer
 from zpala.rl.learning.replay_buffer import bytes_needed
@@ -53,7 +54,9 @@ from zpala.version import exact_version
 # rollout.
 NODE_BYTES = 500_000_000
 # At most this many source files get their own field in the configuration fingerprint, which must fit in a message.
-NAMED_SOURCES_MAX = 24
+NAMED_SOURCES_MAX = 12
+# These settings of an algorithm depend on the machine, so they may differ between nodes.
+MACHINE_SETTINGS = ("num_steps", "capacity", "keep_replay")
 
 _log = logging.getLogger(__name__)
 
@@ -207,8 +210,11 @@ def build_collector(config: Config, updates: Updater, log: ExperienceLog, hosts:
     return AsyncCollector(updates, log, slots)
 
 
-def _algorithm_field(algorithm: AlgorithmSettings) -> str:
-    """Returns the algorithm's name and any custom settings that it adds, as a string that must match on all nodes."""
+def _algorithm_fields(algorithm: AlgorithmSettings) -> dict[str, str]:
+    """Returns the algorithm's settings that must match on all nodes, as strings by name.
+
+    The field "algorithm" has its name, and any custom settings that it adds, because their number has no limit.
+    """
     inherited = {
         name
         for algorithm_class in ALGORITHMS.values()
@@ -216,19 +222,30 @@ def _algorithm_field(algorithm: AlgorithmSettings) -> str:
         if issubclass(base, AlgorithmSettings) and isinstance(algorithm, base)
         for name in base.model_fields
     }
-    words = [algorithm.label]
-    for name in sorted(type(algorithm).model_fields.keys() - inherited):
-        value = getattr(algorithm, name)
-        # The folder of a file may differ between machines.
-        words.append(f"{name}={file_label(value) if isinstance(value, str) else value!r}")
-    return " ".join(words)
+    custom = sorted(type(algorithm).model_fields.keys() - inherited)
+    words = [algorithm.label, *(f"{name}={_describe_setting(algorithm, name)}" for name in custom)]
+    names = sorted(inherited - {"name", *MACHINE_SETTINGS})
+    return {"algorithm": " ".join(words), **{name: _describe_setting(algorithm, name) for name in names}}
+
+
+def _describe_setting(algorithm: AlgorithmSettings, name: str) -> str:
+    """Returns a setting's value in a form that is equal on all machines. A schedule function is described by values."""
+    value = getattr(algorithm, name)
+    if not isinstance(value, str):
+        return repr(value)
+    if name not in schedules(algorithm):
+        return file_label(value)  # The folder of a file may differ between machines.
+    # The last digits may differ between machines, too.
+    values = [f"{value_at(value, percent / 100):.6g}" for percent in range(101)]
+    digest = hashlib.sha256(" ".join(values).encode()).hexdigest()[:8]
+    return f"a function from {values[0]} over {values[50]} to {values[-1]} (checksum {digest})"
 
 
 def _source_fields(config: Config) -> dict[str, str]:
     """Returns checksums of the user's source files by file name, for comparison between nodes.
 
-    They cover environment, controller, wrappers, network and algorithm. Callbacks and schedules may differ
-    between nodes, so their files are left out.
+    They cover environment, controller, wrappers, network and algorithm. The files of callbacks may differ
+    between nodes, and schedule functions are compared by their values.
     """
     environment = config.environment
     names = [environment.id, *environment.controller_names, *environment.wrappers]
@@ -258,13 +275,13 @@ def config_fingerprint(
 ) -> Mapping[str, str]:
     """Returns the settings that must be equal on all nodes, as strings by name.
 
-    Averaging different models is meaningless. The discount and the treatment of rewards are included
-    because they set the scale of values, and an average of two scales would fit neither node.
-    The callbacks are included because they change the environments of all nodes. Learning rate,
-    entropy bonus and device may differ, and so may num_envs and num_steps unless the nodes share
+    Averaging different models is meaningless, and one node with another learning rate or objective
+    changes the models of all. The callbacks are included because they change the environments of
+    all nodes. The device may differ, and so may num_envs and num_steps unless the nodes share
     their batch.
     """
-    algorithm = config.algorithm
+    environment = config.environment
+    correction = f"{environment.controller_label}, max_correction={environment.max_correction}"
     targets = [f"{target.measure} {target.value}" for target in config.run.targets]
     callbacks = [CodeReference.parse(call).label for call in config.run.callbacks]
     fields = {
@@ -274,18 +291,14 @@ def config_fingerprint(
         "network": network.describe(),
         "frozen parameters": " ".join(sorted(config.network.freeze)),
         "layout": schema.fingerprint,
-        "algorithm": _algorithm_field(algorithm),
+        **_algorithm_fields(config.algorithm),
         **_source_fields(config),
         "callbacks": ", ".join(callbacks) or "none",
-        "corrected controller": config.environment.controller_label if spec.controller else "none",
-        "gamma": repr(algorithm.gamma),
-        "clip_rewards": repr(algorithm.clip_rewards),
-        "scale_rewards": repr(getattr(algorithm, "scale_rewards", False)),
-        "crash_penalty": repr(config.environment.crash_penalty),
-        "optimizer": algorithm.optimizer,
-        "scale_with_nodes": repr(getattr(algorithm, "scale_with_nodes", False)),
+        "corrected controller": correction if spec.controller else "none",
+        "crash_penalty": repr(environment.crash_penalty),
         "batch": strategy.config_fingerprint(spec.agents),
         "gossip": "on" if config.gossip.enabled else "off",
+        **config.gossip.config_fingerprint(),
         "topology": Path(topology.name).name,
         "hosts": hosts.agreed(len(hosts)),
         "topology graph": topology.digest(),
