@@ -70,6 +70,7 @@ nav:
       - Machines:
           - guides/ssh.md
           - guides/slurm.md
+          - guides/ray.md
           - guides/torchrun.md
           - guides/kubernetes.md
           - guides/start-nodes.md

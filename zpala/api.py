@@ -469,6 +469,9 @@ def train(
     nodes: int | None = None,
     peers: AnyPath | None = None,
     slurm: str | None = None,
+    ray: bool = False,
+    cpus: int | None = None,
+    gpus: float | None = None,
     python: AnyPath | None = None,
     setup: str | None = None,
     export: str | Sequence[str] = (),
@@ -497,15 +500,20 @@ def train(
         peers: A hosts.txt, instead of ``nodes``. zpala starts one node for each line, over ssh.
         slurm: The options of sbatch, such as "-p cpu -c 16 -t 4:00:00". zpala submits one job for
             each of the ``nodes``.
+        ray: Whether to start the ``nodes`` on a running Ray cluster. If you have called ``ray.init``, that
+            connection is used. Otherwise zpala connects, and the process stays connected.
+        cpus: With ``ray``, the number of CPUs for each node. The default is 1.
+        gpus: With ``ray``, the share of a GPU for each node, such as 1 or 0.25. The default is 0, or 1 with
+            ``device="cuda"``.
         python: With ``peers`` or ``slurm``, the machines' Python, in which zpala is installed: a path, or a
             command with arguments.
-        setup: With ``peers`` or ``slurm``, a shell command that prepares each machine, such as
+        setup: With ``peers``, ``slurm`` or ``ray``, a shell command that prepares each machine, such as
             "module load x".
-        export: With ``peers`` or ``slurm``, the environment variables to pass on, each as NAME or NAME=VALUE.
-        data: With ``peers``, the files or folders that the machines need besides your code.
+        export: With ``peers``, ``slurm`` or ``ray``, the environment variables to pass on, each as NAME or NAME=VALUE.
+        data: With ``peers`` or ``ray``, the files or folders that the machines need besides your code.
         detach: With ``peers`` or ``slurm``, whether to return as soon as the nodes have been
             started or submitted. Repeat the call later to wait for the results.
-        no_preflight: With ``peers`` or ``slurm``, whether to skip the preflight check, which tries the
+        no_preflight: With ``peers``, ``slurm`` or ``ray``, whether to skip the preflight check, which tries the
             environment on this machine before the launch.
         settings: Any settings by dotted name, such as ``{"algorithm.gamma": 0.98}``.
         resume: True continues the run whose directory is ``run_file``. False always starts a new
@@ -521,7 +529,7 @@ def train(
     Raises:
         ConfigError: A setting is unknown or has an invalid value, or Slurm refuses a job.
         RunDirectoryError: The run directory belongs to another run, or can't be created.
-        NetworkError: A machine of ``peers`` can't be reached.
+        NetworkError: A machine of ``peers`` can't be reached, or there is no Ray cluster with room for the nodes.
         SecurityError: ssh can't log in to a machine of ``peers``.
         TrainingFailed: A node failed, or the run was stopped or missed its target.
         KeyboardInterrupt: You pressed Ctrl-C, and the nodes have written their checkpoints.
@@ -556,6 +564,9 @@ def train(
         detach=detach,
         slurm=slurm,
         no_preflight=no_preflight,
+        ray=ray,
+        cpus=to_builtin_types("cpus", cpus),
+        gpus=to_builtin_types("gpus", gpus),
     )
     chosen = choose_nodes(nodes, machines, config.run.directory if resume else None, default_nodes)
     run, status = launch(config, nodes=chosen, resume=resume)

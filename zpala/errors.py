@@ -138,6 +138,10 @@ class NetworkError(Error):
     exit_code = ExitCode.NETWORK
 
 
+class NoMachine(NetworkError):
+    """A node on Ray has lost its machine, or has none yet. Its process and its files there don't come back."""
+
+
 class SlurmStateUnknown(NetworkError):
     """The state of a run's jobs can't be obtained from Slurm, so they may still be queued or running."""
 

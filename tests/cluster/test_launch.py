@@ -8,6 +8,7 @@ import os
 import re
 import shutil
 import signal
+import sys
 from contextlib import redirect_stdout
 from pathlib import Path
 
@@ -15,6 +16,7 @@ import pytest
 
 from tests.cluster import fake_node
 from tests.node.test_run_choice import launch_command, start_run
+from tests.ports import free_ports
 from tests.runs.test_manifest import untrained
 from tests.waiting import LIMIT_S
 from zpala.cluster import action_executor, local_backend, reconciler, restart_policy, timeouts
@@ -23,7 +25,7 @@ from zpala.cluster.launch import choose_nodes, launch
 from zpala.cluster.plan import RemoteOptions
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
-from zpala.errors import ConfigError, ExitCode, RunDirectoryError
+from zpala.errors import ConfigError, ExitCode, NetworkError, RunDirectoryError
 from zpala.runs import directory
 from zpala.runs.directory import ResumeMode, lock
 
@@ -169,6 +171,38 @@ def test_a_restarted_node_does_not_train_alone_after_the_run(tmp_path: Path) -> 
 def test_options_for_local_and_remote_nodes_are_not_mixed(nodes: int | None, machines: RemoteOptions) -> None:
     with pytest.raises(ConfigError, match=r"hosts\.txt"):
         choose_nodes(nodes, machines, None)
+
+
+@pytest.mark.parametrize(
+    ("machines", "option"),
+    [
+        (RemoteOptions(Path("hosts.txt"), ray=True), "--peers"),
+        (RemoteOptions(slurm="", ray=True), "--slurm"),
+        (RemoteOptions(detach=True, ray=True), "--detach"),
+        (RemoteOptions(cpus=0, ray=True), "--cpus"),
+        (RemoteOptions(gpus=2, ray=True), "--gpus"),
+        (RemoteOptions(gpus=1), "--ray"),
+    ],
+)
+def test_options_that_do_not_fit_ray_are_refused(machines: RemoteOptions, option: str) -> None:
+    with pytest.raises(ConfigError, match=option):
+        choose_nodes(2, machines, None)
+
+
+def test_a_launch_on_ray_without_ray_names_the_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "ray", None)
+    with pytest.raises(ConfigError, match=r"zpala\[ray\]"):
+        launch(configure(tmp_path), nodes=RemoteOptions(ray=True, actors=2))
+
+
+@pytest.mark.slow
+def test_a_launch_on_ray_without_a_cluster_names_the_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("ray", reason="needs the dependency group dev")
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    monkeypatch.setenv("RAY_ADDRESS", address)
+    with pytest.raises(NetworkError, match=address):
+        launch(configure(tmp_path), nodes=RemoteOptions(ray=True, actors=2))
+    assert not (tmp_path / "run").exists()
 
 
 @pytest.mark.parametrize("line", ["-oProxyCommand=id:5670", "n0 -J:5670", "a;id:5670", "-n0 a:5670", "it's a:5670"])

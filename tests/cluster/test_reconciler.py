@@ -35,7 +35,7 @@ from zpala.cluster.reconciler import (
     reconcile,
     track_node,
 )
-from zpala.errors import ExitCode, SlurmUnanswered
+from zpala.errors import ExitCode, NoMachine, SlurmUnanswered
 
 RUN = DesiredState(Goal.RUN, 0.0, 25.0)
 # Each mutant replaces one piece of the reconciler's source.
@@ -209,3 +209,13 @@ def test_zpala_stop_reports_a_node_that_the_launcher_would_kill() -> None:
     assert reconcile(replace(RUN, goal=Goal.STOP, kills=False), late) == [LauncherAction.FINISH]
     always_busy = ObservedState(10_000.0, [replace(node, busy=True)], True)
     assert reconcile(replace(RUN, goal=Goal.STOP), always_busy) == [LauncherAction.FINISH]
+
+
+def test_a_run_finishes_without_waiting_for_a_node_whose_machine_ray_has_lost() -> None:
+    training = ObservedNodeStatus(ProcessStage.TRAINING, fetched=False)
+    lost = after_status(track_node(1, training, 0.0), ObservedNodeStatus(problem=NoMachine("lost")), 1.0)
+    assert reconcile(RUN, ObservedState(2.0, [track_node(0, training, 0.0), lost], True)) == [FetchFiles(0)]
+    finished = track_node(0, ObservedNodeStatus(ProcessStage.ENDED, ExitCode.FINISHED), 2.0)
+    observed = ObservedState(2.0, [finished, lost], True)
+    assert reconcile(RUN, observed) == [LauncherAction.FINISH]
+    assert exit_status(observed) == ExitCode.FINISHED

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from zpala.system import cgroups, torch_env_vars
-from zpala.system.cgroups import available_cores, cpu_quota
+from zpala.system.cgroups import CORES_VARIABLE, available_cores, cpu_quota
+from zpala.system.process_tuning import share_of_cores
 
 V1, V2 = "sys/fs/cgroup/cpu,cpuacct", "sys/fs/cgroup"
 
@@ -77,3 +78,10 @@ def test_openmp_and_blas_start_no_more_threads_than_the_quota_allows(monkeypatch
     for module in (torch_env_vars, cgroups):
         monkeypatch.setattr(module, "cpu_quota", lambda root=None: 1.0)
     assert torch_env_vars.torch_variables()["OMP_NUM_THREADS"] == "1"
+
+
+def test_the_cores_that_ray_has_reserved_are_not_shared(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.sched_getaffinity", lambda pid: set(range(64)), raising=False)
+    monkeypatch.setattr("zpala.system.cgroups.cpu_quota", lambda root: None)
+    monkeypatch.setenv(CORES_VARIABLE, "4")
+    assert share_of_cores(nodes=2) == 4

@@ -75,8 +75,8 @@ def launch(
             metavar="N",
             min=1,
             max=256,
-            help="Number of nodes on this machine, or of jobs with --slurm (default 4, but 1 for sac and dqn on this "
-            "machine; with --resume as before).",
+            help="Number of nodes on this machine or on Ray, or of jobs with --slurm (default 4, but 1 for sac and dqn "
+            "on this machine; with --resume as before).",
         ),
     ] = None,
     slurm: Annotated[
@@ -93,6 +93,19 @@ def launch(
             help="With --slurm: prepare the run, and print the first job's script instead of submitting the jobs.",
         ),
     ] = False,
+    ray: Annotated[
+        bool, typer.Option("--ray", help="Start the nodes on a running Ray cluster, and fetch the results.")
+    ] = False,
+    cpus: Annotated[
+        int | None, typer.Option(metavar="N", help="With --ray: the number of CPUs for each node (default 1).")
+    ] = None,
+    gpus: Annotated[
+        float | None,
+        typer.Option(
+            metavar="SHARE",
+            help="With --ray: each node's share of a GPU, such as 1 or 0.25 (default 0, or 1 with --device cuda).",
+        ),
+    ] = None,
     seeds: Annotated[
         str | None,
         typer.Option(
@@ -120,27 +133,28 @@ def launch(
         str | None,
         typer.Option(
             metavar="COMMAND",
-            help="With --peers or --slurm: a shell command that prepares each machine, such as 'module load sumo'.",
+            help="With other machines: a shell command that prepares each machine, such as 'module load sumo'.",
         ),
     ] = None,
     export: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NAME",
-            help="With --peers or --slurm: pass on this environment variable, or set it with NAME=VALUE. Repeatable.",
+            help="With other machines: pass on this environment variable, or set it with NAME=VALUE. Repeatable.",
         ),
     ] = None,
     data: Annotated[
         list[Path] | None,
         path_option(
-            metavar="PATH", help="With --peers: a file or folder that the machines need besides your code. Repeatable."
+            metavar="PATH",
+            help="With --peers or --ray: a file or folder that the machines need besides your code. Repeatable.",
         ),
     ] = None,
     no_preflight: Annotated[
         bool,
         typer.Option(
             "--no-preflight",
-            help="With --peers or --slurm: skip the preflight check, if the environment can't run on this machine.",
+            help="With other machines: skip the preflight check, if the environment can't run on this machine.",
         ),
     ] = False,
     detach: Annotated[
@@ -165,7 +179,7 @@ def launch(
     *,
     overrides: dict[str, object],
 ) -> None:
-    """Train on this machine, or with --peers or --slurm on others.
+    """Train on this machine, or with --peers, --slurm or --ray on others.
 
     \b
     Examples:
@@ -202,7 +216,7 @@ def launch(
     else:
         settings = load_config(run_file, overrides)
         # With a replay buffer, every node makes all optimiser steps, so more nodes would only compete for the cores.
-        default_nodes = 1 if isinstance(settings.algorithm, ReplaySettings) and slurm is None else 4
+        default_nodes = 1 if isinstance(settings.algorithm, ReplaySettings) and slurm is None and not ray else 4
     machines = RemoteOptions(
         peers,
         python,
@@ -213,6 +227,9 @@ def launch(
         slurm,
         dry_run=dry_run,
         no_preflight=no_preflight,
+        ray=ray,
+        cpus=cpus,
+        gpus=gpus,
     )
     chosen = choose_nodes(nodes, machines, settings.run.directory if resume else None, default_nodes)
     if seed_list is not None:

@@ -20,6 +20,7 @@ from types import FrameType
 from zpala.cluster.action_executor import BackendReport, NodeActionExecutor
 from zpala.cluster.launch_display import RunProgressDisplay
 from zpala.cluster.local_backend import LocalBackend
+from zpala.cluster.ray.backend import RayBackend
 from zpala.cluster.reconciler import (
     Action,
     DesiredState,
@@ -42,7 +43,7 @@ from zpala.cluster.reconciler import (
 from zpala.cluster.remote.backend import SshBackend
 from zpala.cluster.slurm.rendezvous_backends import SlurmBackend
 from zpala.cluster.status import advice_of
-from zpala.errors import ExitCode
+from zpala.errors import ExitCode, NoMachine
 from zpala.gossip.hosts import labels_of
 from zpala.runs.directory import STOP_REQUEST, node_path
 from zpala.runs.log_file import parse_log_line
@@ -51,6 +52,7 @@ from zpala.runs.process_status import read_process_facts
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, exit_status_after, signal_name
 
 _TRYING_AGAIN = "Trying again; a running node continues meanwhile."
+_REPLACING = "Other nodes continue meanwhile."
 
 
 class ControlLoop:
@@ -74,6 +76,7 @@ class ControlLoop:
         self._names = [backend.host.name for backend in backends]
         self._files = [NodeLogTailer(node_path(run, name)) for name in self._names]
         self._is_remote = not isinstance(backends[0], LocalBackend)
+        self._nodes_outlive = self._is_remote and not isinstance(backends[0], RayBackend)
         self._received = [] if received is None else received  # The runs of several seeds share this list.
         self._shown_problems = dict.fromkeys(self._names, "")  # the last problem shown for each node
 
@@ -140,7 +143,7 @@ class ControlLoop:
     def _update_goal(self) -> None:
         """Changes the goal to stopping, killing or leaving the nodes, after a POSIX signal or ``zpala stop``.
 
-        SIGINT (Ctrl-C) is the only signal that stops remote nodes, because a laptop that shuts down sends SIGTERM.
+        Over ssh and on Slurm, only SIGINT (Ctrl-C) stops the nodes, because a laptop that shuts down sends SIGTERM.
         """
         received = self._received
         desired = self.desired
@@ -150,7 +153,7 @@ class ControlLoop:
             desired = replace(desired, goal=Goal.STOP, stop_signal=signal.SIGINT)
         elif desired.goal in (Goal.RUN, Goal.DETACH):
             if received:
-                desired = replace(desired, goal=Goal.LEAVE if self._is_remote else Goal.STOP)
+                desired = replace(desired, goal=Goal.LEAVE if self._nodes_outlive else Goal.STOP)
             elif (self._run / STOP_REQUEST).exists():
                 desired = replace(desired, goal=Goal.STOP)
         if desired.goal is not self.desired.goal:
@@ -190,8 +193,9 @@ class ControlLoop:
         name = self._names[node.rank]
         text = str(result.error) if result and result.error else advice_of(node.last)
         if node.last.problem:
-            text = f"{str(node.last.problem).rstrip('.')}. {_TRYING_AGAIN}"
-        elif self._shown_problems[name].endswith(_TRYING_AGAIN):
+            outlook = _REPLACING if isinstance(node.last.problem, NoMachine) else _TRYING_AGAIN
+            text = f"{str(node.last.problem).rstrip('.')}. {outlook}"
+        elif self._shown_problems[name].endswith((_TRYING_AGAIN, _REPLACING)):
             self._display.note(name, "connected again")
             self._shown_problems[name] = ""
         was_signalled = node.signal and node.last.stage is ProcessStage.ENDED

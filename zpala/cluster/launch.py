@@ -2,7 +2,7 @@
 
 The nodes of ``-n`` are children of this process; see ``local_backend``. The nodes of ``--peers`` run on
 the machines of a hosts.txt, and outlive this process; see ``zpala.cluster.remote``. Those of
-``--slurm`` are jobs; see ``zpala.cluster.slurm``.
+``--slurm`` are jobs; see ``zpala.cluster.slurm``. Ray places those of ``--ray``; see ``zpala.cluster.ray``.
 """
 
 from __future__ import annotations
@@ -36,6 +36,9 @@ from zpala.cluster.plan import (
     load_plan,
     new_plan,
 )
+from zpala.cluster.ray.backend import unplaced_hosts
+from zpala.cluster.ray.connection import connect
+from zpala.cluster.ray_launch import RayLaunch, lasting_path
 from zpala.cluster.reconciler import DesiredState, Goal, ObservedNodeStatus
 from zpala.cluster.remote.connection import with_real_address
 from zpala.cluster.remote.upload_bundle import data_files
@@ -53,12 +56,14 @@ from zpala.node.start import check_wandb
 from zpala.runs import code_snapshot
 from zpala.runs.code_trust import note_as_trusted
 from zpala.runs.directory import (
+    RUNS,
     STOP_REQUEST,
     UNFETCHED,
     LaunchInfo,
     LaunchMethod,
     ResumeMode,
     lock,
+    read_facts,
     reserve_run,
     write_facts,
     write_run_files,
@@ -91,11 +96,16 @@ class LaunchResult(NamedTuple):
 def choose_nodes(
     nodes: int | None, machines: RemoteOptions, resumed: Path | None, default: int = 1
 ) -> int | RemoteOptions:
-    """Returns the options ``machines`` if the run uses ssh or Slurm, or else the number of local nodes to start.
+    """Returns the options ``machines`` if the run uses other machines, or else the number of local nodes to start.
 
     ``nodes`` is the option -n, and ``resumed`` is the directory of the run to resume. Raises
     ConfigError if options for different kinds of machines are mixed.
     """
+    if machines.ray or (resumed is not None and read_facts(resumed).launcher is LaunchMethod.RAY):
+        _check_ray_options(machines)
+        return replace(machines, ray=True, actors=nodes or default)
+    if machines.cpus is not None or machines.gpus is not None:
+        raise ConfigError("--cpus and --gpus are the resources of each node on Ray. Add --ray, or leave them out.")
     if machines.slurm is not None or (resumed is not None and facts_of(resumed) is not None):
         if machines.peers is not None or machines.data:
             raise ConfigError(
@@ -115,9 +125,22 @@ def choose_nodes(
     if machines != RemoteOptions():
         raise ConfigError(
             "--python, --setup, --export, --data, --no-preflight and --detach are for nodes on other machines. "
-            "Name those with --peers hosts.txt, or use --slurm."
+            "Name those with --peers hosts.txt, or use --slurm or --ray."
         )
     return nodes or default
+
+
+def _check_ray_options(machines: RemoteOptions) -> None:
+    if machines.peers is not None or machines.slurm is not None or machines.python or machines.dry_run:
+        raise ConfigError(
+            "Ray chooses the machines and the Python of this run. Leave out --peers, --slurm, --python and --dry-run."
+        )
+    if machines.detach:
+        raise ConfigError("--detach: on Ray, the nodes stop with this command. Use ray job submit --no-wait instead.")
+    if machines.cpus is not None and not (str(machines.cpus).isdecimal() and machines.cpus >= 1):
+        raise ConfigError(f"--cpus {machines.cpus}: give the number of CPUs for each node, an integer from 1.")
+    if machines.gpus is not None and not 0 <= machines.gpus <= 1:
+        raise ConfigError(f"--gpus {machines.gpus}: a node uses at most one GPU. Give 0, 1, or a share such as 0.25.")
 
 
 def launch(
@@ -202,6 +225,9 @@ class _Launcher:
                 SlurmClient.of_this_shell().call("sbatch", "--version")
             self._hosts = hosts_of((), machines.jobs)
         else:
+            if machines.ray:
+                with progress("connecting to Ray"):
+                    connect()
             self._hosts, self._machines = _hosts_and_data(machines, config, resume)
         load_topology(config.gossip.topology, len(self._hosts))
         self._preflight: PreflightResult | None = None
@@ -233,14 +259,15 @@ class _Launcher:
         return findings
 
     def run(self, config: Config) -> LaunchResult:
-        """Launches one run on this machine, or on the machines of hosts.txt."""
+        """Launches one run on this machine, on the machines of hosts.txt, or on Ray."""
         with self._opened(config) as (command, run, display, resume):
             is_over = resume and has_finished(run) and not (run / UNFETCHED).exists()
             if self._has_seeds and is_over:
                 display.tell(f"seed {config.run.seed} has finished before, in {run}")
                 return LaunchResult(run, ExitCode.FINISHED)
             if not self._is_local:
-                remote = SshLaunch(command, run, self._hosts, self._machines, display)
+                launch_type = RayLaunch if self._machines.ray else SshLaunch
+                remote = launch_type(command, run, self._hosts, self._machines, display)
                 with closing(remote):
                     return LaunchResult(run, remote.run())
             with _local_plan(command, run, resume) as plan, display:
@@ -293,6 +320,10 @@ class _Launcher:
     def _opened(self, config: Config) -> Iterator[tuple[Invocation, Path, RunProgressDisplay, bool]]:
         """Locks the run directory, and yields the ``Invocation``, that directory, the display, and a resume flag."""
         resume = self._resume
+        runs = RUNS
+        if self._machines.ray and not resume:
+            runs = lasting_path(RUNS)
+            config = config.with_run(directory=config.run.directory and lasting_path(config.run.directory))
         manifest = make_manifest(config, self._preflight.spec if self._preflight else None).model_copy(
             update={"data": self._data}
         )
@@ -306,10 +337,11 @@ class _Launcher:
             run_facts = new_facts(LaunchMethod.SLURM, len(self._hosts))
         else:
             hosts_text = "".join(f"{host.line}\n" for host in self._hosts)
-            run_facts = LaunchInfo(
-                launcher=LaunchMethod.LOCAL if self._is_local else LaunchMethod.SSH, nodes=len(self._hosts)
-            )
-        command = Invocation(config, manifest, hosts_text, node=None, is_seed=self._has_seeds, facts=run_facts)
+            remote = LaunchMethod.RAY if self._machines.ray else LaunchMethod.SSH
+            run_facts = LaunchInfo(launcher=LaunchMethod.LOCAL if self._is_local else remote, nodes=len(self._hosts))
+        command = Invocation(
+            config, manifest, hosts_text, node=None, is_seed=self._has_seeds, facts=run_facts, runs=runs
+        )
         with _taken_run(command, _RESUME[resume]) as run:
             facts = list(self._facts)
             used_directories = command.own_directories(run)
@@ -386,14 +418,18 @@ def _start_jobs(runs: Sequence[SlurmLaunch], machines: RemoteOptions, check: Cal
 def _hosts_and_data(
     machines: RemoteOptions, config: Config, resume: bool | None
 ) -> tuple[Sequence[Host], RemoteOptions]:
-    """Returns the hosts of ``--peers``, and a copy of the options ``machines`` with absolute ``--data`` paths.
+    """Returns the hosts of ``--peers`` or ``--ray``, and the options ``machines`` with absolute ``--data`` paths.
 
     A resumed run keeps its earlier hosts and data unless the command gives new ones.
     """
     run = config.run.directory
     plan = load_plan(run) if resume and run is not None and is_on_machines(run) else None
     data = [Path(os.path.abspath(path)) for path in machines.data] or (plan.data if plan else [])
-    if machines.peers is not None:
+    if machines.ray:
+        hosts = unplaced_hosts(machines.actors)
+        if machines.gpus is None and config.node.device.startswith("cuda") and not (plan and plan.gpus):
+            machines = replace(machines, gpus=1.0)
+    elif machines.peers is not None:
         with ThreadPoolExecutor(32) as pool:
             hosts = list(pool.map(with_real_address, read_hosts(machines.peers)[1]))
     else:

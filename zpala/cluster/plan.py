@@ -21,7 +21,7 @@ from pydantic import BaseModel
 
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import Host
-from zpala.runs.directory import LaunchMethod, directory_name, read_facts, write_atomically
+from zpala.runs.directory import directory_name, read_facts, write_atomically
 from zpala.system.paths import state_folder
 from zpala.transport.keys import SUFFIX, new_key, read_key
 
@@ -30,7 +30,7 @@ _FILE = "plan.json"
 
 @dataclass(frozen=True, slots=True)
 class RemoteOptions:
-    """The options of ``zpala launch`` for ssh and Slurm. A resumed run keeps the earlier value of an omitted option."""
+    """The options of ``zpala launch`` for other machines. A resumed run keeps the last value of an omitted option."""
 
     peers: Path | None = None
     python: str | None = None
@@ -42,6 +42,10 @@ class RemoteOptions:
     jobs: int = 0  # the number of nodes on Slurm, or 0 elsewhere; see ``choose_nodes``
     dry_run: bool = False
     no_preflight: bool = False
+    ray: bool = False
+    actors: int = 0  # the number of nodes on Ray, or 0 elsewhere; see ``choose_nodes``
+    cpus: int | None = None
+    gpus: float | None = None
 
 
 class LaunchPlan(BaseModel):
@@ -66,6 +70,13 @@ class LaunchPlan(BaseModel):
     slurm: str | None = None
     site: dict[str, str] | None = None  # see ``SlurmClient``; None until a cluster is chosen
     no_preflight: bool = False
+    ray_address: str = ""  # the address of the Ray cluster, or "" if the run is elsewhere
+    cpus: int = 1  # Ray reserves these for each node.
+    gpus: float = 0.0
+
+    @property
+    def resources(self) -> str:
+        return f"{self.cpus} CPU(s) and {self.gpus:g} GPU(s)"
 
     @property
     def hosts_text(self) -> str:
@@ -75,16 +86,18 @@ class LaunchPlan(BaseModel):
         return _folder_of(self.id) / f"{host.rank}{SUFFIX}"
 
     def take_options(self, machines: RemoteOptions) -> None:
-        """Copies the ssh and Slurm options ``machines`` into the plan. Omitted options keep their earlier values."""
+        """Copies the options ``machines`` into the plan. Omitted options keep their earlier values."""
         if machines.python is not None:
             self.python = machines.python or None
         if machines.setup is not None:
             self.setup = machines.setup or None
         self.variables |= exported(machines.export)
         self.data = list(machines.data)
-        names_machines = machines.slurm is not None or machines.peers is not None
+        names_machines = machines.slurm is not None or machines.peers is not None or machines.ray
         self.no_preflight = machines.no_preflight or (self.no_preflight and not names_machines)
         self.slurm = self.slurm if machines.slurm is None else machines.slurm
+        self.cpus = self.cpus if machines.cpus is None else machines.cpus
+        self.gpus = self.gpus if machines.gpus is None else machines.gpus
 
     def set_hosts(self, hosts: Sequence[Host]) -> None:
         """Stores ``hosts``, each with the public key generated for it in this run. Missing key pairs are created."""
@@ -112,9 +125,9 @@ def new_plan(run: Path, *, remote: bool) -> LaunchPlan:
 
 
 def is_on_machines(run: Path) -> bool:
-    """Returns whether ``zpala launch --peers`` has started the run in the directory ``run``."""
+    """Returns whether ``zpala launch --peers`` or ``--ray`` has started the run in the directory ``run``."""
     facts = read_facts(run)
-    return facts.launcher is LaunchMethod.SSH and bool(facts.id)
+    return facts.launcher.fetches and bool(facts.id)
 
 
 def find_plan(run: Path) -> LaunchPlan | None:

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, StrEnum, auto
 
 from zpala.cluster.restart_policy import RESTARTS_MAX, plan_restart
-from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, SlurmStateUnknown
+from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, NoMachine, SlurmStateUnknown
 from zpala.gossip.messages import Status
 from zpala.gossip.phases import ENDED, EXITING, LEARNING
 from zpala.gossip.settings import DRAIN_S
@@ -251,6 +251,8 @@ def track_node(rank: int, observed_status: ObservedNodeStatus, now: float, *, us
 
 
 def after_status(node: TrackedNode, observed_status: ObservedNodeStatus, now: float) -> TrackedNode:
+    if isinstance(observed_status.problem, NoMachine) and not isinstance(node.last.problem, NoMachine):
+        node = after_status(node, ObservedNodeStatus(), now)  # Nothing is left to stop or to fetch.
     if observed_status.problem is not None:
         lost_at = node.lost_at if node.last.problem else now
         return replace(node, last=replace(node.last, problem=observed_status.problem), lost_at=lost_at)

@@ -42,7 +42,6 @@ from zpala.runs.directory import (
     LAUNCH_FILE,
     RUNS,
     UNFETCHED,
-    LaunchMethod,
     read_facts,
     write_atomically,
     write_facts,
@@ -75,14 +74,17 @@ class SshLaunch:
         self._display = display
         self._goal = Goal.DETACH if machines.detach else Goal.RUN
         self._is_new = not is_on_machines(run)
-        if read_facts(run).launcher is not LaunchMethod.SSH:
+        if read_facts(run).launcher is not command.facts.launcher:
+            option = "--ray" if machines.ray else "--peers"
             raise RunDirectoryError(
-                f"{run}: this run was not started with zpala launch --peers. Give another "
+                f"{run}: this run was not started with zpala launch {option}. Give another "
                 "--run-dir; --init-from starts a new run with its weights."
             )
         plan = self._plan = new_plan(run, remote=True) if self._is_new else load_plan(run)
         self._earlier_hosts = plan.hosts
         before = [host.name for host in plan.hosts]
+        if machines.ray and len(hosts) < len(before):
+            raise ConfigError(f"-n {len(hosts)}: {run} has {len(before)} nodes. You can add nodes, but remove none.")
         if [host.name for host in hosts][: len(before)] != before:
             raise ConfigError(
                 f"--peers: the file must begin with the nodes of {run}: {', '.join(before)}. "
@@ -93,7 +95,9 @@ class SshLaunch:
         self._unfetched: set[str] = set()
         with suppress(OSError, ValueError):
             self._unfetched = set((run / UNFETCHED).read_text(encoding="utf-8").split())
-        self._nodes = [SshBackend(plan, host, run) for host in plan.hosts]
+        self._nodes = [self._backend(host) for host in plan.hosts]
+        wait_for = command.config.gossip.wait_for
+        self._needed = len(hosts) if wait_for == "all" else min(wait_for, len(hosts))
 
     def run(self) -> int:
         """Starts the nodes or reattaches to them, watches them, and returns the launcher's exit status."""
@@ -103,10 +107,7 @@ class SshLaunch:
         if not attaches:
             self._renew_plan()
             observed_statuses = list(map(renewed, observed_statuses))
-        config = self._command.config
-        wait_for = config.gossip.wait_for
-        needed = len(observed_statuses) if wait_for == "all" else min(wait_for, len(observed_statuses))
-        desired = DesiredState(self._goal, time.monotonic(), stop_limit_s(config), wait_for=needed)
+        desired = DesiredState(self._goal, time.monotonic(), stop_limit_s(self._command.config), wait_for=self._needed)
         watch = ControlLoop(self._run, self._nodes, desired, self._display, self._before_action)
         if attaches:
             self._save()
@@ -136,6 +137,9 @@ class SshLaunch:
                 (self._run / LAUNCH_FILE).unlink()
                 self._run.rmdir()
                 RUNS.rmdir()
+
+    def _backend(self, host: Host) -> SshBackend:
+        return SshBackend(self._plan, host, self._run)
 
     def _attaches(self, observed_statuses: Sequence[ObservedNodeStatus]) -> bool:
         """Returns whether to attach to the nodes of an earlier command, instead of starting them.

@@ -22,6 +22,8 @@ from rich.text import Text
 
 from zpala.cluster.action_executor import Backend, close_all, in_parallel, try_observe
 from zpala.cluster.plan import copy_error, find_plan, is_on_machines, load_plan
+from zpala.cluster.ray.backend import RayObserver
+from zpala.cluster.ray.connection import connect
 from zpala.cluster.reconciler import DisplayState, ObservedNodeStatus
 from zpala.cluster.remote.backend import SshBackend
 from zpala.cluster.slurm.rendezvous_backends import RendezvousBackends
@@ -105,11 +107,14 @@ class StatusPoller:
             return
         if run is not None and is_on_machines(run) and (run / UNFETCHED).exists():
             plan = load_plan(run)
+            if plan.ray_address:
+                connect(plan.ray_address)
             if plan != self._source:
                 self.close()
                 self._source = plan
+                backend = RayObserver if plan.ray_address else SshBackend
                 self.backends = [
-                    SshBackend(plan, host, run, fetches=self._fetches, answer_s=self._answer_s) for host in plan.hosts
+                    backend(plan, host, run, fetches=self._fetches, answer_s=self._answer_s) for host in plan.hosts
                 ]
             return
         self.close()
@@ -117,7 +122,7 @@ class StatusPoller:
         _, hosts = read_hosts(peers / "hosts.txt" if run else peers)
         launcher = read_facts(run).launcher if run else LaunchMethod.MANUAL
         directories = [run and node_path(run, host.name) for host in hosts]
-        if launcher is not LaunchMethod.SSH:  # The node directories of an ssh launch are always copies.
+        if not launcher.fetches:  # Otherwise the node directories are always copies.
             for directory in filter(None, directories):
                 _refuse_copy(directory)
         key = key_among(hosts, self._keys(hosts, run or peers.parent)) if hosts.keyed else find_token(self._key)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from zpala.cluster.action_executor import TICK_S, NodeActionExecutor
+from zpala.cluster.action_executor import TICK_S, Backend, NodeActionExecutor
 from zpala.cluster.reconciler import (
     DesiredState,
     DisplayState,
@@ -50,20 +51,26 @@ def stop(peers: Path, key: Path | None) -> list[NodeStopResult]:
             if is_watched:
                 with suppress(OSError):  # The nodes still get the request themselves.
                     write_atomically(peers / STOP_REQUEST, "")
-        loop = stack.enter_context(closing(NodeActionExecutor(nodes.backends, before)))
+        results = stop_nodes(nodes.backends, before)
+        # The launcher ends the nodes that were still starting, and fetches the last files.
+        deadline = time.monotonic() + START_S
+        while is_watched and is_locked(peers) and time.monotonic() < deadline:
+            time.sleep(TICK_S)
+        return results
+
+
+def stop_nodes(backends: Sequence[Backend], before: Sequence[ObservedNodeStatus]) -> list[NodeStopResult]:
+    """Stops the nodes, whose current statuses are ``before``, waits until they have ended, and closes ``backends``."""
+    with closing(NodeActionExecutor(backends, before)) as loop:
         desired = DesiredState(Goal.STOP, time.monotonic(), END_S, kills=False)
         while (actions := reconcile(desired, loop.observed)) != [LauncherAction.FINISH]:
             for action in actions:
                 assert not isinstance(action, LauncherAction)  # noqa: S101  # The run has begun.
                 loop.submit(action)
             loop.collect()
-        # The launcher ends the nodes that were still starting, and fetches the last files.
-        deadline = time.monotonic() + START_S
-        while is_watched and is_locked(peers) and time.monotonic() < deadline:
-            time.sleep(TICK_S)
         return [
             NodeStopResult(backend.host.name, *_outcome(node, before[node.rank].phase in ENDED))
-            for backend, node in zip(nodes.backends, loop.nodes, strict=True)
+            for backend, node in zip(backends, loop.nodes, strict=True)
         ]
 
 

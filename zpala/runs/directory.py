@@ -3,7 +3,7 @@
 RUN/
   run.json config.toml hosts.txt    written by the first node, or by zpala launch
   launch.json                       how the run was launched, see ``LaunchInfo``
-  manifests/                        only with launch --peers or --slurm: the launcher's manifest
+  manifests/                        only with launch --peers, --slurm or --ray: the launcher's manifest
   unfetched                         the remote nodes that may still run, or whose files are not fetched yet
   rendezvous/                       only if no hosts.txt lists the nodes, see ``rendezvous``
   code/  slurm/                     only with launch --slurm, see ``code_snapshot`` and ``cluster.slurm``
@@ -80,6 +80,12 @@ class LaunchMethod(StrEnum):
     LOCAL = "local"  # zpala launch -n
     SSH = "ssh"  # zpala launch --peers
     SLURM = "slurm"  # zpala launch --slurm
+    RAY = "ray"  # zpala launch --ray
+
+    @property
+    def fetches(self) -> bool:
+        """Whether the nodes write their files on other machines, from which the launcher fetches them."""
+        return self in (LaunchMethod.SSH, LaunchMethod.RAY)
 
 
 class LaunchInfo(BaseModel, frozen=True):

@@ -14,11 +14,18 @@ from pathlib import Path
 
 from zpala.system.slurm_allocation import allocated_cores
 
+CORES_VARIABLE = "CORES_FROM_ZPALA"  # the number of cores that ``zpala launch --ray`` has reserved for this node
+
+
+def reserved_cores() -> int | None:
+    text = os.environ.get(CORES_VARIABLE, "")
+    return int(text) if text.isdecimal() else None
+
 
 def available_cores(root: Path = Path("/")) -> int:
     """Returns the number of cores that this process can keep busy, at least 1.
 
-    These are the cores in its affinity mask, or fewer in a Slurm job or under a quota such as
+    These are the cores in its affinity mask, or fewer in a Slurm job, on Ray or under a quota such as
     ``docker run --cpus=2``. A quota of 1.5 cores counts as 1, because the system pauses all threads
     of a process that exceeds its quota, including the thread that answers peers.
     """
@@ -26,7 +33,7 @@ def available_cores(root: Path = Path("/")) -> int:
         cores = len(os.sched_getaffinity(0))
     except (AttributeError, OSError):  # not Linux, or forbidden
         cores = os.cpu_count() or 1
-    cores = min(cores, allocated_cores() or cores)
+    cores = min(cores, allocated_cores() or cores, reserved_cores() or cores)
     quota = cpu_quota(root)
     if quota is None:
         return cores

@@ -12,7 +12,7 @@ from contextlib import suppress
 import numpy as np
 import torch
 
-from zpala.system.cgroups import available_cores
+from zpala.system.cgroups import available_cores, reserved_cores
 
 # The longest time that a thread keeps the GIL. It is short, so that the proxy thread answers within
 # milliseconds.
@@ -67,4 +67,6 @@ def keep_freed_memory(mallopt: Callable[[int, int], int] | None = None) -> None:
 
 def share_of_cores(nodes: int) -> int:
     """Returns the cores per node, at least 1, if ``nodes`` nodes share this process's cores."""
+    if reserved_cores():  # They are this node's own.
+        return available_cores()
     return max(1, available_cores() // max(1, nodes))

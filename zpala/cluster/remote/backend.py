@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from importlib import metadata
 from pathlib import Path
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from zpala.cluster.plan import LaunchPlan
 from zpala.cluster.reconciler import (
@@ -62,6 +62,18 @@ SHOWN_LINES = 12  # number of output lines to show of a node whose preflight che
 T = TypeVar("T")
 
 
+class HelperConnection(Protocol):
+    """A connection for calls to the helper on a node's machine; see ``SshConnection``."""
+
+    def open(self) -> None: ...
+
+    def call(self, result: type[T], method: str, extra_s: float = 0.0, **arguments: object) -> T: ...
+
+    def close(self) -> None: ...
+
+    def install_command(self, python: str, requirement: str) -> str: ...
+
+
 class SshBackend:
     """Starts, signals and observes the node ``host`` over ssh, and fetches its files into ``run``.
 
@@ -78,7 +90,7 @@ class SshBackend:
         self._fetches = fetches
         self._answer_s = answer_s
         self._mirror = NodeDirectoryMirror(node_path(run, host.name))
-        self._connection: SshConnection | None = None
+        self._connection: HelperConnection | None = None
         self._place: RemotePaths | None = None
         self._closed = False
         self._limiter = OutputRateLimiter()
@@ -148,10 +160,13 @@ class SshBackend:
         except OSError as error:
             raise RunDirectoryError(f"{error.filename}: {error.strerror}.") from None
 
-    def _open(self) -> tuple[SshConnection, RemotePaths]:
+    def _new_connection(self) -> HelperConnection:
+        return SshConnection(self.host, self._plan.python, self._plan.setup)
+
+    def _open(self) -> tuple[HelperConnection, RemotePaths]:
         if self._connection is not None and self._place is not None:
             return self._connection, self._place
-        connection = SshConnection(self.host, self._plan.python, self._plan.setup)
+        connection = self._new_connection()
         self._place = None
         self._connection = connection
         try:

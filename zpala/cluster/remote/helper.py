@@ -36,7 +36,15 @@ from zpala.errors import Error, NetworkError
 from zpala.gossip import codec
 from zpala.gossip.hosts import Host, parse_hosts
 from zpala.runs.checkpoints import newest_state
-from zpala.runs.directory import EVALUATION_LOG, STOP_REQUEST, directory_name, is_locked, lock, node_path
+from zpala.runs.directory import (
+    EVALUATION_LOG,
+    STOP_REQUEST,
+    directory_name,
+    is_locked,
+    lock,
+    node_path,
+    write_atomically,
+)
 from zpala.runs.process_status import read_process_facts
 from zpala.system.output_rate_limit import PIPE_BYTES
 from zpala.system.stdio import STDERR, STDOUT
@@ -86,6 +94,7 @@ class HelperRpcServer:
         self._is_new = False  # This helper has created the folder, and has released no node.
         self._listener: socket.socket | None = None
         self._held: Any = None  # the ``Popen`` of a node that waits for ``release``
+        self._stop_limit_s: float | None = None  # see ``stop_on_close``
         self.reaper: threading.Thread | None = None  # the thread that waits for the node released last
 
     def open(self, run: str, name: str) -> RemotePaths:
@@ -231,6 +240,14 @@ class HelperRpcServer:
         self.reaper = threading.Thread(target=node.communicate, daemon=True)
         self.reaper.start()
 
+    def stop_on_close(self, limit_s: float) -> None:
+        """Lets ``close`` stop a training node, which is killed if its checkpoint takes over ``limit_s`` seconds."""
+        self._stop_limit_s = limit_s
+
+    def replace_hosts(self, hosts_text: str) -> None:
+        """Replaces the node's hosts.txt. A running node reads the new addresses by itself."""
+        write_atomically(self._folder / messages.HOSTS, hosts_text, 0o600)
+
     def signal(self, number: int) -> None:
         deadline = time.monotonic() + CLOSE_S
         while is_locked(self._folder) and time.monotonic() < deadline:
@@ -281,9 +298,13 @@ class HelperRpcServer:
     def close(self) -> None:
         """Kills a node that still waits for ``release``, and deletes its folder if this connection created it.
 
-        A training node continues.
+        A training node continues, unless ``stop_on_close`` was called.
         """
         self._stop_listening()
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            if self._stop_limit_s is not None and self.reaper is not None and self.reaper.is_alive():
+                self.signal(number)
+                self.reaper.join(self._stop_limit_s)
         if self._held is not None and self._held.poll() is None:
             os.killpg(self._held.pid, signal.SIGKILL)
             self._held.wait(CLOSE_S)

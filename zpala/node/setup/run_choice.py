@@ -4,8 +4,7 @@ A command continues the last run with the same settings, code and nodes, unless 
 finished or is still running. Otherwise it starts a new run; only ``--resume`` with the directory
 continues a run that has finished or has other settings.
 
-``zpala launch`` with ``--peers`` or ``--slurm`` also reattaches to a run that is still running, or whose end no
-launcher has seen.
+``zpala launch`` on other machines also reattaches to a run that is still running, or whose end no launcher has seen.
 
 Runs without ``--run-dir`` are numbered:
 ``runs/<environment>__<preset>__s<seed>__<origin>__<number>``. The origin is the first node of
@@ -63,6 +62,7 @@ class Invocation:
     node: str | None  # None stands for ``zpala launch``, which runs all nodes.
     is_seed: bool = False  # In a launch with several seeds, a finished run is reused, too.
     facts: LaunchInfo = field(default_factory=LaunchInfo)  # A new run gets them as its launch.json.
+    runs: Path = RUNS  # the folder of the runs without ``--run-dir``
 
     @property
     def hosts(self) -> HostList:
@@ -70,8 +70,8 @@ class Invocation:
 
     @property
     def is_remote(self) -> bool:
-        """Whether the command starts nodes on other machines, over ssh or through Slurm."""
-        return self.facts.launcher in (LaunchMethod.SSH, LaunchMethod.SLURM)
+        """Whether the command starts nodes on other machines, over ssh or through Slurm or Ray."""
+        return self.facts.launcher.fetches or self.is_on_slurm
 
     @property
     def is_on_slurm(self) -> bool:
@@ -117,7 +117,7 @@ def choose_run(command: Invocation, resume: ResumeMode) -> Path:
             _check_named(command, named)
         return named
     stem = _stem(command.config, command.origin)
-    runs = _numbered_runs(stem)
+    runs = _numbered_runs(stem, command.runs)
     if resume is ResumeMode.UNFINISHED and (unfinished := _unfinished_run(command, runs)):
         return unfinished
     for run in runs if command.is_on_slurm else ():  # An interrupted submission may have left held jobs.
@@ -276,7 +276,7 @@ def _new_run(command: Invocation, stem: str, runs: list[Path]) -> Path:
     number = _number(runs[0]) if runs else 0
     while True:
         number += 1
-        run = RUNS / f"{stem}__{number:03d}"
+        run = command.runs / f"{stem}__{number:03d}"
         reserve_run(run, command.hosts_text, command.facts)
         if _has_same_addresses(command, run):  # Otherwise another command took it first.
             return run
@@ -356,7 +356,7 @@ def _has_same_nodes(command: Invocation, run: Path) -> bool:
         return before.discontinued(command.hosts, "") is None
     if read_facts(run).launcher is not command.facts.launcher:
         return False
-    if command.is_remote:
+    if command.facts.launcher is LaunchMethod.SSH:
         return [host.line for host in before] == [host.line for host in command.hosts]
     return len(before) == len(command.hosts)
 
@@ -387,12 +387,12 @@ def _stem(config: Config, origin: str) -> str:
     return "__".join(directory_name(part) for part in parts if part)
 
 
-def _numbered_runs(stem: str) -> list[Path]:
-    """Returns the run directories ``runs/<stem>__<number>``, the highest number first.
+def _numbered_runs(stem: str, folder: Path = RUNS) -> list[Path]:
+    """Returns the run directories ``<folder>/<stem>__<number>``, the highest number first.
 
     A directory without hosts.txt doesn't count, because another node is just creating it.
     """
-    runs = [file.parent for file in RUNS.glob(f"{stem}__*/hosts.txt")]
+    runs = [file.parent for file in folder.glob(f"{stem}__*/hosts.txt")]
     return sorted((run for run in runs if run.name.removeprefix(f"{stem}__").isdecimal()), key=_number, reverse=True)
 
 
