@@ -196,10 +196,17 @@ def test_a_launch_on_ray_without_ray_names_the_extra(tmp_path: Path, monkeypatch
 
 
 @pytest.mark.slow
-def test_a_launch_on_ray_without_a_cluster_names_the_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_a_launch_on_ray_without_a_cluster_names_the_address(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_crashed: bool
+) -> None:
     pytest.importorskip("ray", reason="needs the dependency group dev")
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    monkeypatch.setenv("RAY_ADDRESS", address)
+    monkeypatch.setenv("RAY_ADDRESS", "" if has_crashed else address)
+    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
+    if has_crashed:
+        (tmp_path / "ray").mkdir()
+        (tmp_path / "ray/ray_current_cluster").write_text(address)
     with pytest.raises(NetworkError, match=address):
         launch(configure(tmp_path), nodes=RemoteOptions(ray=True, actors=2))
     assert not (tmp_path / "run").exists()

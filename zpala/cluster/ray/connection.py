@@ -13,6 +13,8 @@ import signal
 import socket
 import threading
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
@@ -63,15 +65,19 @@ def _initialise(address: str) -> None:
             "Put 'ray job submit --working-dir . --' before this command, or unset the variable on the head node."
         )
     handler = signal.getsignal(signal.SIGTERM)
+    target = address
+    if address == "auto":
+        with suppress(OSError):  # Ray finds the cluster through this file, which remains after a crash.
+            target = Path(os.environ.get("RAY_TMPDIR", "/tmp"), "ray/ray_current_cluster").read_text().strip()  # noqa: S108
     try:
-        url = urlsplit(address if "://" in address else f"//{address}")
+        url = urlsplit(target if "://" in target else f"//{target}")
         if url.port is not None:  # Ray would retry for minutes.
             socket.create_connection((url.hostname, url.port), LOGIN_S).close()
         ray.init(address, log_to_driver=False, logging_level=logging.ERROR)
     except (OSError, ValueError, RuntimeError, ray.exceptions.RayError) as error:
         raise NetworkError(
-            f"can't connect to a Ray cluster at {address!r}: {_last_line(error)}. "
-            "Give this command on a machine of the cluster, or through ray job submit. 'ray status' checks the cluster."
+            f"can't connect to a Ray cluster at {target!r}: {_last_line(error)}. "
+            "Give this command on a machine of a running cluster, or through ray job submit. RAY_ADDRESS names another."
         ) from None
     finally:
         if handler is not None and threading.current_thread() is threading.main_thread():
