@@ -179,7 +179,7 @@ def launch(
     *,
     overrides: dict[str, object],
 ) -> None:
-    """Train on this machine, or with --peers, --slurm or --ray on others.
+    """Train on this machine, over ssh, on Slurm or on Ray.
 
     \b
     Examples:
