@@ -68,6 +68,7 @@ nav:
           - guides/own-algorithm.md
           - guides/own-training-loop.md
       - Machines:
+          - guides/choose-a-launcher.md
           - guides/ssh.md
           - guides/slurm.md
           - guides/ray.md

@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.benchmarks.nodes import POLL_S, SILENCE_LIMIT_S, NewRows, Row
-from tests.end_to_end.processes import CARTPOLE, ZPALA, Processes
+from tests.benchmarks.slow_environments import CARTPOLE
+from tests.end_to_end.processes import ZPALA, Processes
 from tests.faults.namespaces import obstacle, two_hosts
 
 SPEED_KEPT_MIN = 0.95
@@ -108,6 +109,7 @@ def main() -> int:
         parser.error(reason)
     speeds = []
     working_shares = []
+    slow_node_exchanges = []
     for mbit_per_s in (None, options.mbit):
         print("no limit" if mbit_per_s is None else f"the last node at {mbit_per_s:g} Mbit/s", flush=True)
         measurements = measure(options, mbit_per_s)
@@ -116,10 +118,11 @@ def main() -> int:
             print(f"  n{rank}: {speed}, waiting {node.waiting_share:.1%}, {node.exchanges} exchanges", flush=True)
         speeds.append(sum(node.updates_per_s for node in measurements[:-1]))
         working_shares.append(sum(1 - node.waiting_share for node in measurements[:-1]))
+        slow_node_exchanges.append(measurements[-1].exchanges)
     speed_kept = speeds[1] / speeds[0]
     working_kept = working_shares[1] / working_shares[0]
     print(f"the other nodes keep {speed_kept:.3f} of their speed, and {working_kept:.3f} of their time without waiting")
-    return 0 if speed_kept >= SPEED_KEPT_MIN and measurements[-1].exchanges else 1
+    return 0 if speed_kept >= SPEED_KEPT_MIN and slow_node_exchanges[1] else 1
 
 
 if __name__ == "__main__":

@@ -72,6 +72,7 @@ def test_too_few_exchanges_lower_the_learning_rate_with_one_warning(caplog: pyte
     delta = ApplyAveragingDelta(sequence=1, buffer=0, rank=1, peer_version=1, distance=0.01)
 
     def factor_with(updates_per_exchange: int) -> float:
+        factor = 0.0
         for update in range(2 * REPORT_UPDATES):
             applied = [] if update % updates_per_exchange else [delta]
             factor = scaling.begin(cast(GossipLink, SimpleNamespace(view=ClusterView(live=15), applied=applied)))

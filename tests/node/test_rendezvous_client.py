@@ -14,6 +14,7 @@ from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, ExitCode, RunDirectoryError, SecurityError
 from zpala.node.setup.rendezvous_client import RendezvousFailureDetector, RunIsFinished, ThreadedRendezvousClient
 from zpala.runs.rendezvous import Rendezvous, RendezvousEntry, RendezvousListing
+from zpala.transport.keys import SecretKey
 
 MakeClient = Callable[..., ThreadedRendezvousClient]
 PATIENCE_S = 100.0
@@ -56,9 +57,8 @@ def test_a_rank_is_free_once_its_process_has_ended_or_its_job_was_requeued(
     first, second = make_client(SLURM_JOB_ID="7"), make_client(SLURM_JOB_ID="8")
     assert (first.claim.rank, second.claim.rank) == (0, 1)
     assert first.run_id == second.run_id
-    assert [host.key for host in first.hosts()] == [
-        node.claim.key and node.claim.key.public for node in (first, second)
-    ]
+    keys = [node.claim.key for node in (first, second)]
+    assert [host.key for host in first.hosts()] == [key.public if isinstance(key, SecretKey) else None for key in keys]
     assert make_client(SLURM_JOB_ID="7", SLURM_PROCID="5").claim.rank == 5
     second.close(75)
     assert make_client().claim.rank == 1

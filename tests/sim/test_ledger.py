@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from tests.sim.ledger import Ledger
+from zpala.gossip.chunks import Reassembly
 from zpala.gossip.exchange import Exchange, ExchangeState
 from zpala.gossip.membership import Member
 from zpala.gossip.messages import ExchangeId
@@ -17,7 +18,8 @@ DELTA = np.array([0.25, -0.5], np.float32)
 def exchange(peer: tuple[int, int], number: int = 0, started_at: float = 5.0) -> Exchange:
     """One side of exchange ``number``; ``peer`` is whom it is with."""
     member = Member(rank=peer[0], incarnation=peer[1])
-    return Exchange(ExchangeId(0, 10, number), member, ExchangeState.SENT, 0, False, started_at, 10.0, b"x", 1)
+    xid = ExchangeId(0, 10, number)
+    return Exchange(xid, member, ExchangeState.SENT, 0, False, started_at, 10.0, b"x", 1, started_at, Reassembly(0))
 
 
 @pytest.fixture
