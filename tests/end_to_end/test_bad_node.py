@@ -38,3 +38,6 @@ def test_a_node_with_wrong_rewards_ends_and_the_others_say_why(processes: Proces
         assert node.end() == ExitCode.STOPPED
         node.wait_for(rf"\[n{rank}\] n2 was outvoted")
         assert column(nodes / f"n{rank}", "gossip/repairs")[-1] == 0
+        if algorithm != "a2c":
+            assert column(nodes / f"n{rank}", "experience/implausible_env_steps")[-1] > 0
+            assert node.text.count("implausible steps of n2:") == 1

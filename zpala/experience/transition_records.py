@@ -124,6 +124,20 @@ class StepFormat:
                 masks["an action mask forbids an action"] = np.take_along_axis(steps["observations"], positions, 1) == 0
         return {problem: mask.reshape(len(steps), -1).any(axis=1) for problem, mask in masks.items() if mask.any()}
 
+    def sizes(self, steps: Steps) -> NDArray[np.float64]:
+        """Returns f64[N, 3]: each transition's largest absolute reward, observation and model output.
+
+        The outputs are the action and the algorithm's ``extra`` tensors. Integers are bounded, so they count as 0.
+        """
+        observations = [array for name in ("observations", NEXT) for array in self._arrays(steps[name]).values()]
+        outputs = [steps[name] for name in ("actions", *self.extra)]
+        sizes = np.zeros((3, len(steps)))
+        for row, arrays in zip(sizes, ([steps["rewards"]], observations, outputs), strict=True):
+            for array in arrays:
+                if array.dtype.kind == "f" and array.size:
+                    np.maximum(row, np.abs(array).reshape(len(steps), -1).max(axis=1), out=row)
+        return sizes.T
+
     def _arrays(self, observations: NDArray[Any]) -> Mapping[str, NDArray[Any]]:
         """Returns the arrays of stored observations by name, without their action masks."""
         rows = np.ascontiguousarray(observations)

@@ -30,6 +30,8 @@ class NodeGossipLink:
         # The progress is cached, because computing it at every step slows fast environments.
         self._reported = messages.ProcessProgress()
         self._repairs = 0
+        if log.screen is not None:
+            log.screen.name_of = self._name_of
 
     @property
     def view(self) -> ClusterView:
@@ -68,6 +70,10 @@ class NodeGossipLink:
 
     def updated(self, version: int) -> None:
         self.connection.updated(self._updates.algorithm.optimizer.steps, version)
+
+    def _name_of(self, rank: int) -> str:
+        hosts = self.connection.protocol.hosts
+        return hosts[rank].name if rank < len(hosts) else f"rank {rank}"
 
     def _report_magnitudes(self) -> None:
         verdict = self.view.verdict
