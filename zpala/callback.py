@@ -130,7 +130,7 @@ class Callback:
         outermost one is set. A call sets every attribute that it names, even to the same value as
         before, and leaves the others as they are.
 
-        With several nodes, only the call on the live node with the lowest rank has an effect. The
+        With several nodes, only the call on the plausible live node with the lowest rank has an effect. The
         other nodes ignore their own calls, and receive that node's ``env_args`` within seconds.
 
         Args:
@@ -162,7 +162,7 @@ class Callback:
     def stop(self) -> None:
         """Ends the run on all nodes after this update, with exit status 0.
 
-        With several nodes, only the call on the live node with the lowest rank has an effect.
+        With several nodes, only the call on the plausible live node with the lowest rank has an effect.
         """
         self._require_run().stop()
 

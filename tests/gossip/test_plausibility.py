@@ -114,6 +114,16 @@ def test_a_lasting_fault_ends_its_node_and_all_nodes_are_told_once_per_strike() 
     assert cluster.problems() == []
 
 
+@pytest.mark.parametrize("size", [2, 4])
+def test_the_next_node_evaluates_and_decides_instead_of_a_faulty_one(size: int) -> None:
+    cluster, learners = running(size)
+    break_node(learners[0], "rewards", 10**6)
+    assert cluster.run(10.0, lambda: learners[0].view is not None and not verdict_of(learners[0]).is_trusted)
+    cluster.run(2.0)
+    views = [learner.view for learner in learners if learner.view is not None]
+    assert [(view.lowest_rank, view.decides) for view in views] == [(1, rank == 1) for rank in range(size)]
+
+
 def test_of_two_nodes_the_one_that_has_jumped_copies_the_other_and_is_never_ended() -> None:
     cluster, (bad, healthy) = running(2)
     cluster.run(5.0)

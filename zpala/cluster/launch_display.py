@@ -322,7 +322,8 @@ class RunProgressDisplay:
         current = [
             node for node in healthy if not node.has_ended or node.row.get("cluster_env_steps", 0) >= 0.99 * furthest
         ]
-        rows = [node.row for node in current or nodes]
+        plausible = [node for node in current if not node.evidence]
+        rows = [node.row for node in plausible or current or nodes]
         connected = [row for row in rows if "gossip/live" in row]
         totals = min(connected, key=_connectivity, default={}).copy()
         for key, combine in _TOTALS.items():

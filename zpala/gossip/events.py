@@ -119,7 +119,7 @@ class ClusterView:
     lost: tuple[int, ...] = ()  # the ranks that fell silent before they had finished or left
     refused: tuple[int, ...] = ()  # the ranks with a configuration mismatch, or in another run
     joining: int = 0  # the number of live neighbours that don't learn yet
-    lowest_rank: int = 0  # the lowest rank of this node and the run's live nodes; that node evaluates the model
+    lowest_rank: int = 0  # the lowest rank of the run's plausible live nodes; that node evaluates the model
     # The next two counts include drained neighbours, so that the last metrics don't depend on which node leaves first.
     neighbours_live: int = 0
     averaged: int = 0  # the number of live neighbours with a recent exchange

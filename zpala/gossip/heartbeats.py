@@ -257,9 +257,16 @@ class ProcessTable:
     def decides(self, now: float) -> bool:
         """Returns whether this node's user callbacks set the environment arguments for all nodes.
 
-        The live node with the lowest rank does so, even if it is still joining.
+        The ``first_rank`` of the live nodes does so, even if it is still joining.
         """
-        return all(self._node.rank < entry.rank for entry in self.detector.live(self._node.members, now))
+        return self.first_rank(self.detector.live(self._node.members, now)) == self._node.rank
+
+    def first_rank(self, entries: Iterable[ProcessEntry]) -> int:
+        """Returns the lowest rank among this node and ``entries``. A node that is unlike the others comes last."""
+        node = self._node
+        standings = [(node.rank, node.standing), *((entry.rank, entry.standing) for entry in entries)]
+        _, rank = min((not standing.verdict.may_decide, rank) for rank, standing in standings)
+        return rank
 
     def rate(self, now: float) -> float:
         """Records the cluster's current count of env_steps, and returns the cluster's recent env_steps per second."""
@@ -379,7 +386,7 @@ class Heartbeats:
         known = self._known
         counters = node.counters
         self._sent_urgent = self._urgent(now)
-        live = [entry.rank for entry in self._detector.live(node.in_run(), now) if entry.phase in COMMITTED]
+        live = [entry for entry in self._detector.live(node.in_run(), now) if entry.phase in COMMITTED]
         self.live_nodes = len(live) + 1
         averaged = [member for member in node.live_or_drained() if node.averaged_with(member, now)]
         episodes = known.episodes(now)
@@ -390,7 +397,7 @@ class Heartbeats:
             unmet=known.unmet(),
             lost=self._detector.lost(self._trained_until),
             refused=known.refused(),
-            lowest_rank=min([node.rank, *live]),
+            lowest_rank=known.first_rank(live),
             averaged=len(averaged),
             other_env_steps=known.total - node.progress.env_steps,
             cluster_rate=known.rate(now),

@@ -208,6 +208,11 @@ class Verdict(NamedTuple):
         """Whether the node is faulty, or its strikes have not expired. Its episodes then don't count."""
         return self.is_faulty or self.strikes > 0
 
+    @property
+    def may_decide(self) -> bool:
+        """Whether the node may evaluate the model, and its callbacks may decide for all nodes."""
+        return self.is_trusted and not self.is_excluded
+
 
 class Standing(NamedTuple):
     """The largest magnitudes that a process has shown, and the verdict on it."""

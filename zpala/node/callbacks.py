@@ -201,7 +201,7 @@ class CallbackRunner:
     def set_env_args(self, args: Mapping[str, Any]) -> None:
         """Sets attributes on the environments of all nodes.
 
-        Only the call on the live node with the lowest rank has an effect.
+        Only the call on the plausible live node with the lowest rank has an effect.
         """
         arguments = _parse_arguments(self._args)
         for name, value in args.items():

@@ -487,6 +487,7 @@ class Node:
         if self._saver.last != self._announced:
             self._announced = self._saver.last
             self._callbacks.call("on_checkpoint", self._announced)
+        self._evaluations.judged(self._connection.view.verdict, self._progress.cluster_env_steps)
         self._evaluations.updated(self._progress.cluster_env_steps, self._connection.view.lowest_rank)
         # A row of metrics has room for one evaluation, so results would queue up if rows were less frequent.
         if self._evaluations.has_result:
@@ -541,6 +542,7 @@ class Node:
         # Before its first update, a node has nothing to save, unless its log has transitions for that update, or it has
         # loaded a peer's state.
         verdict = self._connection.view.verdict
+        self._evaluations.judged(verdict, self._progress.cluster_env_steps)
         if verdict.is_faulty:
             _log.warning("this node writes no final checkpoint, because its model may be broken")
             saver.wait()
@@ -562,7 +564,8 @@ class Node:
             shutdown.exit_code = int(ExitCode.UNEXPECTED)
         evidence = describe(self._name, verdict)
         self._directory.record(reason=reason, checkpoint=saver.last, verdict=verdict.state, evidence=evidence)
-        self._console.result(self._name, self._evaluations.describe_result(), self._rows.newest)
+        if not verdict.is_faulty:
+            self._console.result(self._name, self._evaluations.describe_result(), self._rows.newest)
         self._console.best_elsewhere(self._name, best_elsewhere(list(self._directory.path.parent.glob("*/"))))
         self._console.summary(self._name, reason, saver.last, shutdown.exit_code, meets=self._hosts.is_rendezvous)
         if self._callbacks.started:

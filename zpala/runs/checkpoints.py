@@ -58,6 +58,7 @@ from zpala.gossip.messages import FINISH_REASONS
 from zpala.runs.directory import FORMAT_VERSION, REPLAY_FILE, check_format
 from zpala.runs.model_ranking import best_of
 from zpala.runs.retention import DEFAULT_LIMIT, NEWEST, retained
+from zpala.runs.retraction import Retraction
 from zpala.system.paths import file_digest, flush_to_disk
 from zpala.version import __version__
 
@@ -113,6 +114,7 @@ class CheckpointSummary(BaseModel, strict=True, frozen=True):
     updates: _Count = 0
     budget: _Count = 0  # ``run.total_env_steps``
     finish_reason: str = ""
+    verdict: str = ""  # the ``VerdictState`` of the node when it saved
     task: str | None = None  # see ``Manifest.task``
     evaluation_task: str = ""  # see ``Manifest.evaluation_task``
     best_by: str = str(ScoreMetric(RETURN))
@@ -334,7 +336,7 @@ def best_checkpoint(nodes: Iterable[Path], measure: ScoreMetric | None = None, l
 
     Only models that were evaluated in the same environment as the checkpoint ``like`` are ranked; see
     ``Manifest.evaluation_task``. ``like`` defaults to the newest checkpoint. ``measure`` is the ranking metric, by
-    default the ``run.best_by`` of ``like``.
+    default the ``run.best_by`` of ``like``. Evaluations that their node has retracted don't count.
     """
     folders = [node / "checkpoints" for node in nodes]
     paths = [path for folder in folders for path in (_best_in(folder), *checkpoint_paths(folder))]
@@ -346,6 +348,7 @@ def best_checkpoint(nodes: Iterable[Path], measure: ScoreMetric | None = None, l
         path: score["outcomes"]
         for path, state in states.items()
         if state.evaluation_task == newest.evaluation_task and (score := evaluated_score(path))
+        if not Retraction.read(path.parents[1]).covers(state.cluster_env_steps)
     }
     return best_of(evaluations, measure or parse_measure(newest.best_by))
 

@@ -14,7 +14,9 @@ from numpy.typing import NDArray
 from zpala.config.sections import Config, RunConfig
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import ConfigError, RunDirectoryError, list_names
-from zpala.gossip.messages import FINISH_REASONS
+from zpala.gossip.messages import FINISH_REASONS, VerdictState
+from zpala.gossip.plausibility import DISTANCE_FACTOR, FACTORS, FIRST_DISTANCE
+from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.absent_nodes import absent_hosts, best_elsewhere, has_seen_end, listed_hosts, run_ids
 from zpala.runs.checkpoints import (
     BEST,
@@ -22,6 +24,7 @@ from zpala.runs.checkpoints import (
     archived_paths,
     best_checkpoint,
     checkpoint_paths,
+    cluster_env_steps_of,
     is_checkpoint,
     load_checkpoint,
     named_folder,
@@ -30,9 +33,13 @@ from zpala.runs.checkpoints import (
 from zpala.runs.code_trust import settings_of_agent
 from zpala.runs.directory import directory_name, node_directories
 from zpala.runs.manifest import Manifest, describe_differences, parse_manifest
+from zpala.runs.process_status import read_process_facts
 from zpala.runs.rendezvous import facts_of, started_runs
+from zpala.runs.retraction import Retraction
+from zpala.system.stdio import printable
 
 LATE_S = 600.0  # tolerated delay of a checkpoint, in addition to the wait for an update
+_UNTRUSTED = (VerdictState.SUSPECTED, VerdictState.DISPUTED, VerdictState.OUTVOTED, VerdictState.ENDED)
 Parameters = Mapping[str, NDArray[np.float32]]
 
 _log = logging.getLogger(__name__)
@@ -87,10 +94,14 @@ def load_agents(
         checkpoint = BEST
     runs = [_named_run(run) for run in runs]
     folders = _select(runs, node, checkpoint)
-    checkpoints, missing = _load_current(list(folders.values()))
+    checkpoints, missing = _load(list(folders.values()))
+    checkpoints, outvoted = _leave_out(checkpoints, [_describe_verdict(saved) for saved in checkpoints])
+    checkpoints, outdated = _select_current(checkpoints)
+    checkpoints, distant = _leave_out(checkpoints, _describe_outliers(checkpoints))
+    missing += outvoted + outdated + distant
     whole_runs = [run for run in runs if (run / "nodes").is_dir()]
     if whole_runs and all(map(facts_of, whole_runs)):  # With a rendezvous, membership is dynamic.
-        return checkpoints, []
+        return checkpoints, outvoted + distant
     if node is not None or checkpoint == BEST:
         return checkpoints, missing
     nodes = [directory for run in whole_runs for directory in node_directories(run)]
@@ -240,6 +251,12 @@ def _best_model(run: Path, nodes: Mapping[str, Path]) -> Path:
     elsewhere = best_elsewhere(nodes.values())
     best = best_checkpoint(nodes.values())
     kept = [path for node in nodes.values() if is_checkpoint(path := node / "checkpoints" / BEST)]
+    retracted = [path for path in kept if Retraction.read(path.parents[1]).covers(cluster_env_steps_of(path))]
+    for path in retracted:
+        _log.warning("%s doesn't count as the best model, because its node had implausible rewards", path)
+    kept = [path for path in kept if path not in retracted]
+    if best is None and retracted and not (kept or elsewhere):
+        raise ConfigError(f"{run}: only a faulty node has evaluated. Leave out {BEST!r} to use the newest model.")
     if best is None and kept:
         raise ConfigError(
             f"{run}: no model has an evaluation with the run's current environment, controller, --eval-arg and "
@@ -261,11 +278,8 @@ def _best_model(run: Path, nodes: Mapping[str, Path]) -> Path:
     return best
 
 
-def _load_current(folders: Sequence[Path]) -> tuple[list[Checkpoint], list[str]]:
-    """Loads a checkpoint from each folder. Returns those fit for averaging, and why each other one is left out.
-
-    A checkpoint is left out if it is unreadable or stale, or comes from another run or a removed node.
-    """
+def _load(folders: Sequence[Path]) -> tuple[list[Checkpoint], list[str]]:
+    """Loads a checkpoint from each folder. Returns the readable ones, and the errors of the others."""
     checkpoints = []
     missing = []
     for folder in folders:
@@ -275,7 +289,59 @@ def _load_current(folders: Sequence[Path]) -> tuple[list[Checkpoint], list[str]]
             missing.append(str(error))
     if not checkpoints:
         raise RunDirectoryError(missing[0])
+    return checkpoints, missing
 
+
+def _leave_out(checkpoints: list[Checkpoint], reasons: Sequence[str]) -> tuple[list[Checkpoint], list[str]]:
+    """Returns the checkpoints whose reason is "", and a message for each other one. It never leaves out all."""
+    if all(reasons):
+        return checkpoints, []
+    pairs = list(zip(checkpoints, reasons, strict=True))
+    messages = [f"{saved.path}: {reason}. --node {saved.node} evaluates it." for saved, reason in pairs if reason]
+    return [saved for saved, reason in pairs if not reason], messages
+
+
+def _describe_verdict(checkpoint: Checkpoint) -> str:
+    """Returns why the other nodes did not trust the node of ``checkpoint``, or "" if they did."""
+    process = read_process_facts(checkpoint.path.resolve().parent.parent)
+    if process is not None and process.verdict in _UNTRUSTED:
+        return printable(process.evidence) or "its node was unlike the others when it ended"
+    return "its node was unlike the others when it saved" if checkpoint.summary.verdict in _UNTRUSTED else ""
+
+
+def _describe_outliers(checkpoints: Sequence[Checkpoint]) -> list[str]:
+    """Returns for each checkpoint how it is far from the majority, or "" if it isn't. Two have no majority."""
+    shapes = [{name: array.shape for name, array in saved.model.items()} for saved in checkpoints]
+    if len(checkpoints) < 3 or any(shape != shapes[0] for shape in shapes):
+        return [""] * len(checkpoints)
+    square_distances = np.zeros(len(checkpoints))  # from the element-wise median of the parameters
+    square_statistics = np.zeros(len(checkpoints))
+    square_norm = 0.0
+    for name in shapes[0]:
+        stacked = np.stack([saved.model[name].ravel() for saved in checkpoints]).astype(np.float64)
+        if name.startswith(STATISTICS):
+            square_statistics += np.square(stacked).sum(axis=1)
+        else:
+            median = np.median(stacked, axis=0)
+            square_distances += np.square(stacked - median).sum(axis=1)
+            square_norm += float(np.square(median).sum())
+    distances = np.sqrt(square_distances / (square_norm or 1.0))
+    statistics = np.sqrt(square_statistics)
+    usual_distance = np.sort(distances)[len(checkpoints) // 2]
+    usual_statistics = np.sort(statistics)[len(checkpoints) // 2]
+    reasons = []
+    for distance, size in zip(distances, statistics, strict=True):
+        if distance > DISTANCE_FACTOR * max(usual_distance, FIRST_DISTANCE):
+            reasons.append(f"its distance from the other models is {distance:.3g}, where {usual_distance:.3g} is usual")
+        elif 0.0 < FACTORS.statistics * usual_statistics < size:
+            reasons.append(f"its running statistics have the size {size:.3g}, where {usual_statistics:.3g} is usual")
+        else:
+            reasons.append("")
+    return reasons
+
+
+def _select_current(checkpoints: list[Checkpoint]) -> tuple[list[Checkpoint], list[str]]:
+    """Leaves out the checkpoints that are stale, or come from another run or a removed node, and says why."""
     finished = [saved for saved in checkpoints if saved.summary.finish_reason in FINISH_REASONS]
     finished_at = max(map(_cluster_env_steps, finished), default=-1)
     # A removed node may have the most env_steps, if the others have only just resumed.
@@ -285,7 +351,7 @@ def _load_current(folders: Sequence[Path]) -> tuple[list[Checkpoint], list[str]]
     if not isinstance(interval_s, float):
         interval_s = RunConfig().checkpoint_interval_s
     trained_s = max(saved.summary.report.time_s for saved in checkpoints)
-    current = []
+    reasons = []
     for checkpoint in checkpoints:
         state = checkpoint.summary
         behind = newest.summary.cluster_env_steps - state.cluster_env_steps
@@ -303,10 +369,9 @@ def _load_current(folders: Sequence[Path]) -> tuple[list[Checkpoint], list[str]]
             # At the cluster's mean speed, the checkpoint is more than ``recent_s`` seconds behind.
             reason = f"{behind:,} env_steps of the cluster older than the newest checkpoint"
         else:
-            current.append(checkpoint)
-            continue
-        missing.append(f"{checkpoint.path}: {reason}. --node {checkpoint.node} evaluates it.")
-    return current, missing
+            reason = ""
+        reasons.append(reason)
+    return _leave_out(checkpoints, reasons)
 
 
 def _cluster_env_steps(checkpoint: Checkpoint) -> int:
