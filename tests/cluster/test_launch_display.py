@@ -306,3 +306,13 @@ def test_the_next_command_can_be_typed_as_it_is(tmp_path: Path, monkeypatch: pyt
     assert next_command() == "next: .venv/bin/zpala eval runs/x"
     monkeypatch.setenv("PATH", str(script.parent))
     assert next_command() == "next: zpala eval runs/x"
+
+
+def test_the_last_return_leaves_out_a_node_that_was_unlike_the_others() -> None:
+    output = io.StringIO()
+    with display(output) as shown:
+        for name, mean in (("n0", 1e6), ("n1", 20.0), ("n2", 22.0)):
+            shown.take_row(name, {"charts/cluster_return": mean, "charts/cluster_return_count": 100})
+        shown.nodes["n0"].evidence = "n0 is unlike its peers"
+        shown.summarise(0)
+    assert "return 21.0 (training return" in output.getvalue()

@@ -27,14 +27,23 @@ from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import NDArray
 
 from zpala.experience.files import CHUNK_BYTES
-from zpala.experience.transition_records import IMPORTED, SLOT, VERSION, Numbers, StepFormat, Steps
+from zpala.experience.transition_records import (
+    IMPORTED,
+    OBSERVATION,
+    OUTPUT,
+    REWARD,
+    SLOT,
+    VERSION,
+    Numbers,
+    StepFormat,
+    Steps,
+)
 from zpala.gossip.magnitudes import REWARDS_MIN
 from zpala.gossip.messages import ExperienceLogId, Magnitudes
 from zpala.gossip.plausibility import CONFIRMING_ENV_STEPS, FACTORS, SENIORITY, Voter, find_evidence
 from zpala.gossip.transition_store import TransitionStore
 
-# The columns of ``StepFormat.sizes``, each with the field of ``Magnitudes`` whose factor it has.
-REWARD, OBSERVATION, OUTPUT = range(3)
+# Each column of ``StepFormat.sizes`` has the factor of this field of ``Magnitudes``.
 _FIELDS = ("reward", "observation", "observation")
 _FACTORS = np.array([getattr(FACTORS, name) for name in _FIELDS])
 _DESCRIPTIONS = ("rewards", "observations", "actions or model outputs")
@@ -45,7 +54,7 @@ REWARDS_PER_SLOT = 3
 # A node has no vote on values that came this many rounds and env_steps after its last transition. It may have died.
 ABSENT_ROUNDS = 4
 ABSENT_ENV_STEPS = 4096
-REVIEW_STEPS = 256  # Transitions of the usual size are measured in groups of up to this many.
+REVIEW_STEPS = 512  # Transitions of the usual size are measured in groups of up to this many.
 
 Sizes = NDArray[np.float64]
 Mask = NDArray[np.bool_]
@@ -154,7 +163,7 @@ class TransitionScreen:
             return True
         if self._unmeasured_steps >= min(REVIEW_STEPS, self._measured_steps // 8):
             return True
-        return bool((self._format.sizes(steps) > self._bounds).any())
+        return not all(abs(array).max() <= self._bounds[column] for column, array in self._format.float_arrays(steps))
 
     def review(self, lengths: Mapping[ExperienceLogId, int], round_size: int) -> list[ExperienceLogId]:
         """Measures the logs up to ``lengths``, and votes. Returns the logs whose node has got or lost a limit."""

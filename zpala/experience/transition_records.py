@@ -38,6 +38,7 @@ STAMP = (RESTART, EPISODE, STEP, VERSION)  # The collectors record these fields 
 SLOTS_MAX = 2**20
 # The squares of larger rewards overflow in a loss or its gradient, which would end every node.
 REWARD_MAX = 1e15
+REWARD, OBSERVATION, OUTPUT = range(3)  # The columns of ``StepFormat.sizes``.
 _COPIED = ("observations", "actions", "rewards", "raw_rewards", "terminated", "truncated")
 
 
@@ -129,14 +130,18 @@ class StepFormat:
 
         The outputs are the action and the algorithm's ``extra`` tensors. Integers are bounded, so they count as 0.
         """
-        observations = [array for name in ("observations", NEXT) for array in self._arrays(steps[name]).values()]
-        outputs = [steps[name] for name in ("actions", *self.extra)]
         sizes = np.zeros((3, len(steps)))
-        for row, arrays in zip(sizes, ([steps["rewards"]], observations, outputs), strict=True):
-            for array in arrays:
-                if array.dtype.kind == "f" and array.size:
-                    np.maximum(row, np.abs(array).reshape(len(steps), -1).max(axis=1), out=row)
+        for column, array in self.float_arrays(steps):
+            np.maximum(sizes[column], np.abs(array).reshape(len(steps), -1).max(axis=1), out=sizes[column])
         return sizes.T
+
+    def float_arrays(self, steps: Steps) -> list[tuple[int, NDArray[Any]]]:
+        """Returns the floating-point fields of ``steps``, each with its column in ``sizes``."""
+        arrays = [(REWARD, steps["rewards"]), *((OUTPUT, steps[name]) for name in ("actions", *self.extra))]
+        for name in ("observations", NEXT):
+            parts = [steps[name]] if self.dtype[name].base.kind == "f" else self._arrays(steps[name]).values()
+            arrays += [(OBSERVATION, part) for part in parts]
+        return [(column, array) for column, array in arrays if array.dtype.kind == "f" and array.size]
 
     def _arrays(self, observations: NDArray[Any]) -> Mapping[str, NDArray[Any]]:
         """Returns the arrays of stored observations by name, without their action masks."""
