@@ -10,6 +10,7 @@ import pytest
 from tests.sim.cluster import VirtualCluster
 from zpala.gossip.messages import TrainingStateData
 from zpala.gossip.phases import Phase
+from zpala.gossip.plausibility import UNRELATED_DISTANCE
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 
 FAR = 1.0  # a relative distance at which two models are unrelated
@@ -38,7 +39,7 @@ def apart(seed: int, *, size: int = 4, **options: Any) -> VirtualCluster:
     cluster.run(6.0)  # the halves are close in themselves again, and dead to each other
     assert (
         min(distance(a.learner.vector, b.learner.vector) for a in cluster.nodes[:half] for b in cluster.nodes[half:])
-        > FAR
+        > UNRELATED_DISTANCE
     )
     assert distance(cluster.nodes[0].learner.vector, cluster.nodes[half - 1].learner.vector) < 0.1
     return cluster

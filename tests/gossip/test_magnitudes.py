@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from zpala.gossip.magnitudes import REWARDS_MIN, ExperienceMeter, ModelMeter
+from zpala.gossip.magnitudes import REWARDS_MIN, SKETCH, ExperienceMeter, ModelMeter
 from zpala.gossip.messages import MAGNITUDE_MAX, Magnitudes
 from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.snapshots import Vector
@@ -39,7 +39,20 @@ def test_a_loaded_state_and_the_deltas_that_it_has_dropped_are_no_step() -> None
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e38])
 def test_sizes_that_no_message_could_carry_are_bounded(value: float) -> None:
-    assert ModelMeter(SCHEMA).sizes(vector(value, value))[-2:] == (MAGNITUDE_MAX, MAGNITUDE_MAX)
+    assert ModelMeter(SCHEMA).measure(vector(value, value), [], updates=0)[-2:] == (MAGNITUDE_MAX, MAGNITUDE_MAX)
+
+
+@pytest.mark.parametrize("index", [1, SKETCH + 2, 3 * SKETCH + 4])
+def test_a_single_damaged_element_of_a_large_model_is_measured(index: int) -> None:
+    size = 3 * SKETCH + 5
+    entries = (("sums", (size,), 0, size), ("weight", (size,), size, size))
+    meter = ModelMeter(ParameterLayout(entries, 2 * size, trainable_from=size))
+    model = np.zeros(2 * size, np.float32)
+    model[size:] = np.random.default_rng(0).standard_normal(size)
+    assert meter.measure(model, [], updates=0).parameters == pytest.approx(1.0, rel=0.1)
+    model[[index, size + index]] += 50.0
+    measured = meter.measure(model, [], updates=1)
+    assert (measured.step, measured.statistics) == pytest.approx((50.0 / size**0.5,) * 2)
 
 
 def test_the_typical_reward_ignores_zeros_and_a_rare_large_reward() -> None:

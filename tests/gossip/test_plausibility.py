@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -13,7 +14,7 @@ from zpala.errors import ExitCode
 from zpala.gossip.messages import NO_MAGNITUDES, Magnitudes, Verdict, VerdictState
 from zpala.gossip.plausibility import ExchangeSide, Voter, find_evidence, outdated_side
 from zpala.gossip.protocol import Protocol
-from zpala.gossip.protocol_arguments import NodeIdentity, PriorTraining
+from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining
 
 # ---- the rule --------------------------------------------------------------------------------------------------------
 
@@ -61,6 +62,7 @@ def test_a_short_step_is_plausible_although_the_others_hardly_move(step: float, 
         (0.4, {"new_updates": 25}, None),
         (0.6, {"version": 99}, 0),
         (0.6, {}, 1),
+        (0.6, {"version": 99, "model_return": -5.0}, 1),
         (0.6, {"version": 900, "new_updates": 900, "jump": 0.5}, 0),
     ],
 )
@@ -76,7 +78,7 @@ def test_which_side_is_outdated(distance: float, changes: dict[str, Any], outdat
 
 
 def running(size: int, **options: Any) -> tuple[VirtualCluster, list[TrackingLearner]]:
-    cluster = VirtualCluster(size, settings=SETTINGS, periods=1.0, longest_pause_s=100.0, **options)
+    cluster = VirtualCluster(size, settings=SETTINGS, longest_pause_s=100.0, **{"periods": 1.0, **options})
     return cluster, tracking_cluster(cluster)
 
 
@@ -139,11 +141,65 @@ def test_halves_that_have_always_differed_train_apart(size: int) -> None:
     cluster, learners = running(size)
     for learner in learners[: size // 2]:
         break_node(learner, "rewards", 1000)
+        learner.node.episodes = 50
+        learner.node.return_mean = 1000.0
+    for learner in learners[size // 2 :]:
+        learner.node.episodes = 50
+        learner.node.return_mean = 1.0
     cluster.run(15.0)
+    assert [learner.view and learner.view.return_mean for learner in learners] == [1.0] * size
     states = [verdict_of(learner).state for learner in learners]
     assert states == [VerdictState.DISPUTED] * (size // 2) + [VerdictState.PLAUSIBLE] * (size // 2)
     assert learners[-1].error() < ERROR_MAX
     assert len(warnings_of(learners[-1])) == size // 2
+
+
+class OwnSchedule(Protocol):
+    def __init__(self, cluster: ClusterSpec, **arguments: Any) -> None:
+        super().__init__(cluster=replace(cluster, shares_schedule=False), **arguments)
+
+
+@pytest.mark.parametrize(("change", "protocol_class"), [("rewards", Protocol), ("all rates rise", OwnSchedule)])
+def test_a_fast_node_that_reaches_a_new_phase_first_is_not_ended(change: str, protocol_class: type[Protocol]) -> None:
+    cluster, learners = running(3, periods=[0.25, 1.0, 1.0], protocol_class=protocol_class)
+    for learner in learners:
+        while learner.updates < 40:
+            cluster.run(0.25)
+        break_node(learner, change, 1000)
+    cluster.run(10.0)
+    assert verdict_of(learners[0]).repairs > 3
+    assert [(learner.node.fatal, verdict_of(learner).is_trusted) for learner in learners] == [(None, True)] * 3
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_a_rate_that_is_too_large_from_the_start_is_never_averaged_in(size: int) -> None:
+    cluster, (bad, *healthy) = running(size, periods=[0.3] + [0.1] * (size - 1))
+    assert bad.updates == 0
+    break_node(bad, "learning rate", 30)
+    for _ in range(30):
+        cluster.run(0.1)
+        assert max(learner.error() for learner in healthy) < ERROR_MAX
+    assert bad.view is not None
+    assert bad.view.suspicions > 0
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_of_two_unrelated_halves_the_one_with_the_higher_return_is_copied_although_it_is_slower(seed: int) -> None:
+    cluster = VirtualCluster(4, seed, settings=SETTINGS, topology=ring(4), periods=[0.5, 0.5, 0.8, 0.8])
+    assert cluster.run(30.0, cluster.all_started)
+    cluster.run(3.0)
+    assert cluster.run(3.0, lambda: all(node.exchanges.current is None for node in cluster.nodes))
+    cluster.network.partition([0, 1], [2, 3])
+    for node, return_mean in zip(cluster.nodes, (150.0, 140.0, 490.0, 480.0), strict=True):
+        node.episodes = 50
+        node.return_mean = return_mean
+    for node in cluster.nodes[:2]:
+        node.learner.vector[:-1] *= -1.0
+    cluster.run(15.0)
+    assert [node.learner.vector[0] > 0.0 for node in cluster.nodes] == [False, False, True, True]
+    cluster.network.heal()
+    assert cluster.run(30.0, lambda: cluster.distance() < 0.05)
+    assert cluster.nodes[0].learner.vector[0] > 1.0
 
 
 def test_a_node_stays_suspected_when_its_peers_are_stopped() -> None:
@@ -198,12 +254,14 @@ def test_a_joining_node_waits_until_its_only_neighbour_is_repaired() -> None:
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_a_checkpoint_that_is_unlike_the_others_does_not_lead(size: int) -> None:
+@pytest.mark.parametrize(
+    "broken", [PriorTraining(900, magnitudes=Magnitudes(parameters=200.0)), PriorTraining(900, is_disputed=True)]
+)
+def test_a_checkpoint_that_is_unlike_the_others_does_not_lead(size: int, broken: PriorTraining) -> None:
     class Resumed(Protocol):
         def __init__(self, identity: NodeIdentity, history: PriorTraining, **arguments: Any) -> None:
-            is_broken = identity.rank == 0
-            sizes = Magnitudes(parameters=200.0 if is_broken else 2.0)
-            super().__init__(identity, history=PriorTraining(900 if is_broken else 300, magnitudes=sizes), **arguments)
+            healthy = PriorTraining(300, magnitudes=Magnitudes(parameters=2.0))
+            super().__init__(identity, history=broken if identity.rank == 0 else healthy, **arguments)
 
     cluster = VirtualCluster(size, settings=SETTINGS, periods=1.0, protocol_class=Resumed)
     cluster.nodes[0].learner.vector[:-1] *= 100.0

@@ -103,7 +103,7 @@ class TrackingLearner(Learner):
         gradient[:-1] += NOISE * (self._factor("rewards") - 1)  # The optimiser hides the size, but not the direction.
         step = -RATE * self._factor("learning rate", "steps", "one step") * gradient / np.sqrt(np.mean(gradient**2))
         step[0] += RATE * (self._factor("one weight") - 1)
-        step[1] += RATE * min((self._factor("observations") - 1) / 10, 30.0)  # as in running statistics
+        step[1] += RATE * min((self._factor("observations") - 1) / 10, 60.0)  # as in running statistics
         before = self.vector.astype(np.float64)
         self.vector += step.astype(np.float32)
         cluster.ledger.moved(self.vector - before)

@@ -14,6 +14,7 @@ import logging
 import random
 import secrets
 import time
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from queue import Empty
@@ -34,6 +35,7 @@ WAIT_SLICE_S = 0.1  # longest wait between two checks for signals and failed thr
 # A joining node waits this much longer than the start of a run can take, because a running node sends
 # its state only between two optimiser steps, and a step with compilation may take minutes.
 JOIN_MARGIN_S = 600.0
+VERDICT_LIMIT_S = 2.0  # longest wait for the proxy to judge a snapshot
 
 _log = logging.getLogger(__name__)
 
@@ -97,6 +99,7 @@ class GossipConnection:
         self._started = False
         self._has_view = False  # whether a view has arrived since the start
         self._finished = False  # whether the proxy was told that the learner has finished
+        self._is_halted = False  # whether the proxy has ended this node
         self._learner_waits = False  # whether the proxy was told that the learner waits for a peer
         self._updates_since_leave = 0
         # Staleness is measured on this counter of the process's optimiser steps or updates.
@@ -195,6 +198,23 @@ class GossipConnection:
                 self.proxy.call(self.protocol.on_finished, reason)
             self._receive(0.02)
         self._apply()
+
+    def await_verdict(self, progress: ProcessProgress) -> None:
+        """Lets the proxy judge the current parameters, so that ``view.verdict`` says whether they may be saved.
+
+        It neither changes the model nor raises ``Interrupted``.
+        """
+        if not self._started or self._finished or len(self.protocol.hosts) == 1:
+            return
+        buffers = self._buffers
+        buffers.changed = True
+        deadline = time.monotonic() + VERDICT_LIMIT_S
+        # The proxy lends the next buffer after it has judged the last one.
+        while (buffers.changed or buffers.lent_buffer is None) and not self._is_halted and time.monotonic() < deadline:
+            self._publish(progress, urgent=True)
+            with suppress(Empty):
+                self._handle_event(self.proxy.events.get(timeout=WAIT_SLICE_S))
+        buffers.changed = True  # The next snapshot reports the learner's progress.
 
     def _check_staleness(self) -> float | None:
         """Returns the time until which the staleness limit blocks the learner, or None if the learner may continue.
@@ -346,6 +366,7 @@ class GossipConnection:
             case events.LeftRun():
                 self.drained = event.reason
             case events.ExitWithError():
+                self._is_halted = True
                 raise Error(event.text, event.exit_code)
 
     def _apply(self) -> None:

@@ -182,7 +182,7 @@ class Gossip:
             }
             self._connection = GossipConnection(
                 claim,
-                ClusterSpec(hosts, topology, gossip_settings, config_fingerprint),
+                ClusterSpec(hosts, topology, gossip_settings, config_fingerprint, shares_schedule=False),
                 StopConditions(budget=NO_END),
                 PriorTraining(version=optimizer_states.steps),
                 TrainingLoopModel(self._model, optimizer_states),

@@ -58,7 +58,7 @@ class TransferBufferCopier:
     def measure(self) -> Magnitudes:
         """Returns the sizes of the model. It uses a transfer buffer, so call it before the proxy starts."""
         self._model.copy_parameters(self._buffers[0])
-        return ModelMeter(self._model.schema).sizes(self.memory.buffers[0])
+        return ModelMeter(self._model.schema).measure(self.memory.buffers[0], [], updates=0)
 
     def _lendable(self, size: int) -> Tensor:
         # Dtype and device are explicit, because a training loop may change PyTorch's defaults.

@@ -32,20 +32,11 @@ from enum import Enum, auto
 
 from zpala.gossip.chunks import Reassembly, chunk_end
 from zpala.gossip.events import ApplyAveragingDelta, PayloadRef
-from zpala.gossip.magnitudes import bounded
 from zpala.gossip.membership import LocalNodeState, Member
-from zpala.gossip.messages import (
-    MAGNITUDE_MAX,
-    ExchangeData,
-    ExchangeDataRequest,
-    ExchangeDone,
-    ExchangeId,
-    ExchangeOffer,
-    Magnitudes,
-)
+from zpala.gossip.messages import ExchangeData, ExchangeDataRequest, ExchangeDone, ExchangeId, ExchangeOffer
 from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.phases import ENDED, EXITING
-from zpala.gossip.plausibility import ExchangeSide, Plausibility, UsualDistance, outdated_side
+from zpala.gossip.plausibility import ExchangeSide, UsualDistance, outdated_side
 from zpala.gossip.slow_peers import FIRST_DURATION_S, smoothed_s
 from zpala.gossip.snapshots import BufferPool, ShadowParameters, Snapshot, SnapshotComparator
 
@@ -94,12 +85,7 @@ class ExchangeCoordinator:
     """Averages this node's parameters with those of peers, in one exchange at a time."""
 
     def __init__(
-        self,
-        node: LocalNodeState,
-        schema: ParameterLayout,
-        pool: BufferPool,
-        shadow: ShadowParameters,
-        plausibility: Plausibility,
+        self, node: LocalNodeState, schema: ParameterLayout, pool: BufferPool, shadow: ShadowParameters
     ) -> None:
         self.current: Exchange | None = None
         # ``PartnerSelector`` sets this callback. It is called for every ended exchange, after the buffers are released.
@@ -110,9 +96,7 @@ class ExchangeCoordinator:
         self.median_s = FIRST_DURATION_S  # the median duration of recent successful exchanges
         self._node = node
         self._counters = node.counters
-        self._plausibility = plausibility
         self._nbytes = schema.nbytes
-        self._trainable = max(1, schema.numel - schema.trainable_from)
         self._pool = pool
         self._shadow = shadow
         self._timeout_s = node.settings.exchange_timeout_s
@@ -223,9 +207,6 @@ class ExchangeCoordinator:
             self._abort(exchange, "buffers", now)
             return None
         snapshot = exchange.snapshot = self._snapshots.freeze()
-        # Published snapshots are only sampled, but this norm covers every element.
-        size = bounded(math.sqrt(snapshot.square_norm / self._trainable)) if snapshot.finite else MAGNITUDE_MAX
-        self._plausibility.observe(Magnitudes(parameters=size), now)
         if not self._node.standing.verdict.is_trusted:
             self._abort(exchange, "not_running", now)
             return None
@@ -269,7 +250,7 @@ class ExchangeCoordinator:
         if problem is not None:
             self._counters[f"rejected_{problem}"] += 1
             self._abort(exchange, problem, now)
-        elif reason := self._find_outdated(exchange, snapshot, message):
+        elif reason := self._find_outdated(exchange, snapshot, message, now):
             self.usual_distance.refused = exchange.distance
             self._abort(exchange, reason, now)
         elif exchange.state is ExchangeState.OFFERED:
@@ -282,18 +263,22 @@ class ExchangeCoordinator:
             self._send_done(member, exchange.xid, "")
             self._add(exchange, now)
 
-    def _find_outdated(self, exchange: Exchange, snapshot: Snapshot, message: ExchangeData) -> str | None:
+    def _find_outdated(self, exchange: Exchange, snapshot: Snapshot, message: ExchangeData, now: float) -> str | None:
         """Returns which side must copy the other's state instead of averaging, as the reason for DONE, or None."""
         node = self._node
         peer = exchange.peer
+        usual = self.usual_distance
         new_updates = peer_updates = 0  # With shared transitions, ``can_average`` has compared the versions.
         if not node.shares_steps:
             has_met = peer.mixed_version >= 0
             new_updates = snapshot.version - (peer.own_mixed_version if has_met else node.first_version)
             peer_updates = message.version - (peer.mixed_version if has_met else node.first_version)
-        usual = self.usual_distance
-        own_side = ExchangeSide(node.rank, snapshot.version, new_updates, usual.value, usual.jump)
-        peer_side = ExchangeSide(peer.rank, message.version, peer_updates, message.usual_distance, message.jump)
+        own_side = ExchangeSide(
+            node.rank, snapshot.version, new_updates, usual.value, usual.jump, node.model_return(now)
+        )
+        peer_side = ExchangeSide(
+            peer.rank, message.version, peer_updates, message.usual_distance, message.jump, message.model_return
+        )
         outdated = outdated_side(exchange.distance, own_side, peer_side)
         if outdated is None:
             return None
@@ -427,6 +412,7 @@ class ExchangeCoordinator:
             checksum=snapshot.checksum,
             usual_distance=self.usual_distance.value,
             jump=self.usual_distance.jump,
+            model_return=self._node.model_return(exchange.started_at),
             remaining_bytes=self._nbytes - stop,
             bytes_max=exchange.peer.chunk_size.nbytes,
         )

@@ -241,12 +241,12 @@ class ProcessTable:
     def episodes(self, now: float) -> ClusterEpisodeMeans:
         """Returns the means over the last episodes of all live nodes that are training or have finished training.
 
-        Nodes that are suspected or have recently been outvoted don't count, unless there are no others.
+        Nodes that may not average or have recently been outvoted don't count, unless there are no others.
         """
         node = self._node
         entries = [entry for entry in self.detector.live(node.in_run(), now) if entry.phase in ACTIVE]
         nodes = [(node.progress.episodes, node.standing), *((entry.episodes, entry.standing) for entry in entries)]
-        plausible = [means for means, standing in nodes if not standing.verdict.is_excluded]
+        plausible = [means for means, standing in nodes if standing.verdict.may_decide]
         return ClusterEpisodeMeans(plausible or [means for means, _ in nodes])
 
     def all_have_episodes(self, now: float) -> bool:

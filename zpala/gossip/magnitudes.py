@@ -14,7 +14,7 @@ from zpala.gossip.messages import MAGNITUDE_MAX, Magnitudes
 from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.snapshots import Vector
 
-SAMPLE = 4096  # The largest number of parameters, or of running statistics, that are measured.
+SKETCH = 4093  # The length of a sketch. It is a prime, so that a matrix's columns are spread over the whole sketch.
 REWARDS_KEPT = 512  # The typical reward is the median of this many non-zero rewards.
 REWARDS_MIN = 64  # It is computed anew after this many.
 
@@ -28,60 +28,76 @@ def largest(first: Magnitudes, second: Magnitudes) -> Magnitudes:
     return Magnitudes._make(map(max, first, second))
 
 
-def _spread(start: int, stop: int) -> slice:
-    # Matrix rows have even lengths, so an even stride would miss columns.
-    return slice(start, stop, math.ceil((stop - start) / SAMPLE) | 1)
+class _Sketcher:
+    """Sums the elements ``start`` to ``stop`` of vectors, with random signs, into at most ``SKETCH`` sums.
 
+    The result is a count sketch (Charikar et al., 2002). It is linear, and has about the norm of the elements. Unlike
+    a sample, it shows a single damaged element.
+    """
 
-def _root_mean_square(sample: NDArray[np.float64]) -> float:
-    return bounded(math.sqrt(float(sample.dot(sample)) / max(1, len(sample))))
+    def __init__(self, start: int, stop: int) -> None:
+        self._size = stop - start
+        rows = self._size // SKETCH
+        self._rows = slice(start, start + rows * SKETCH)
+        self._rest = slice(self._rows.stop, stop)
+        self._signs = np.random.default_rng(0).choice(np.array([-1.0, 1.0], np.float32), rows)
+
+    def sketch(self, vector: Vector) -> NDArray[np.float64]:
+        rest = vector[self._rest]
+        if not len(self._signs):
+            return rest.astype(np.float64)
+        # Unlike a matrix product, einsum doesn't use the threads of BLAS.
+        rows = vector[self._rows].reshape(-1, SKETCH)
+        sums: NDArray[np.float64] = np.einsum("i,ij->j", self._signs, rows).astype(np.float64)
+        sums[: len(rest)] += rest
+        return sums
+
+    def root_mean_square(self, sketch: NDArray[np.float64]) -> float:
+        return bounded(math.sqrt(float(sketch.dot(sketch)) / max(1, self._size)))
 
 
 class ModelMeter:
-    """Measures a sample of every published snapshot. It runs in the proxy thread.
+    """Measures every published snapshot. It runs in the proxy thread.
 
     The *step* is the change that the learner itself has made: the deltas of averaging are subtracted. So a node that
     drifts away slowly can't raise the steps of the others.
     """
 
     def __init__(self, schema: ParameterLayout) -> None:
-        self._statistics = _spread(0, schema.trainable_from)
-        self._parameters = _spread(schema.trainable_from, schema.numel)
-        # The sample as it would be if the learner had only added deltas since the update number ``_updates``.
+        self._statistics = _Sketcher(0, schema.trainable_from)
+        self._parameters = _Sketcher(schema.trainable_from, schema.numel)
+        # The sketch as it would be if the learner had only added deltas since the update number ``_updates``.
         self._without_learning: NDArray[np.float64] | None = None
         self._updates = 0
         self._sequence = 0  # the sequence number of the last delta that is accounted for
 
-    def sizes(self, vector: Vector) -> Magnitudes:
-        """Returns the magnitudes that need no earlier snapshot."""
-        with np.errstate(invalid="ignore"):
-            parameters = _root_mean_square(vector[self._parameters].astype(np.float64))
-            statistics = _root_mean_square(vector[self._statistics].astype(np.float64))
-        return Magnitudes(parameters=parameters, statistics=statistics)
-
     def restart(self, vector: Vector, updates: int, sequence: int) -> None:
         """Measures steps from ``vector`` on, which has replaced the model and its deltas up to ``sequence``."""
-        self._without_learning = vector[self._parameters].astype(np.float64)
+        self._without_learning = self._parameters.sketch(vector)
         self._updates = updates
         self._sequence = sequence
 
+    @np.errstate(over="ignore", invalid="ignore")
     def measure(self, snapshot: Vector, deltas: Iterable[tuple[int, Vector]], updates: int) -> Magnitudes:
         """Measures a ``snapshot`` after ``updates`` updates. ``deltas`` are those new in it, with sequence numbers."""
-        sizes = self.sizes(snapshot)
+        sketch = self._parameters.sketch(snapshot)
         before = self._without_learning
-        if before is None:
-            self.restart(snapshot, updates, self._sequence)
-            return sizes
-        for sequence, delta in deltas:
-            if sequence > self._sequence:
-                before += delta[self._parameters]
-        with np.errstate(invalid="ignore"):
-            change = _root_mean_square(snapshot[self._parameters] - before)
         new_updates = updates - self._updates
+        step = 0.0
+        if before is not None:
+            for sequence, delta in deltas:
+                if sequence > self._sequence:
+                    before += self._parameters.sketch(delta)
+            step = self._parameters.root_mean_square(sketch - before) / max(1, new_updates)
         # Some learners also publish within an update. Measuring from its start makes all nodes' steps comparable.
-        if new_updates > 0:
-            self.restart(snapshot, updates, self._sequence)
-        return sizes._replace(step=change / max(1, new_updates))
+        if before is None or new_updates > 0:
+            self._without_learning = sketch
+            self._updates = updates
+        return Magnitudes(
+            step=step,
+            parameters=self._parameters.root_mean_square(sketch),
+            statistics=self._statistics.root_mean_square(self._statistics.sketch(snapshot)),
+        )
 
 
 class ExperienceMeter:

@@ -40,6 +40,8 @@ PERIOD_GROWTH = 4.0
 # A peer is ignored for this time after it has sent invalid data. The time doubles with each further offence, until
 # an exchange with the peer succeeds.
 QUARANTINE_S = 1.0
+# For this time after a node has copied a model, its donor's return stands in for its own, which is of the old model.
+DONOR_RETURN_S = 60.0
 
 
 class Liveness(StrEnum):
@@ -305,6 +307,8 @@ class LocalNodeState:
     published_version: int | None = None  # the version of the learner's last snapshot
     progress: m.ProcessProgress = m.NO_PROGRESS
     standing: m.Standing = m.NO_STANDING  # Only ``plausibility`` changes it.
+    donor_return: float = m.UNKNOWN_RETURN  # the ``model_return`` of the last peer whose state this node has loaded
+    copied_at: float = -math.inf
     finish_reason: str = ""
     learner_waits: bool = False  # whether the learner is at its staleness limit
     slow_exchange_from: float = math.inf  # the time from which the current exchange counts as slow
@@ -348,7 +352,15 @@ class LocalNodeState:
     @property
     def announcement(self) -> tuple[object, ...]:
         """The facts about this node whose change triggers an immediate heartbeat."""
-        return self.phase, self.run_id, self.finish_reason, self.progress.learns, self.standing.verdict.state
+        peaks, verdict = self.standing
+        has_updated = peaks.learning_rate > 0.0  # A peer can't judge its own updates until it knows another node's.
+        return self.phase, self.run_id, self.finish_reason, self.progress.learns, verdict.state, has_updated
+
+    def model_return(self, now: float) -> float:
+        """Returns the mean return of this node's last episodes, or that of a recent donor if it is higher."""
+        episodes = self.progress.episodes
+        own_return = episodes.return_mean if episodes.return_count else m.UNKNOWN_RETURN
+        return max(own_return, self.donor_return) if now - self.copied_at < DONOR_RETURN_S else own_return
 
     def fire(self, trigger: PhaseTrigger, now: float) -> bool:
         """Moves this node to the lifecycle phase that ``TRANSITIONS`` lists for ``trigger``; returns False if none."""

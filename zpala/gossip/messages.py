@@ -96,6 +96,7 @@ SlotCount = Annotated[int, Field(ge=0, le=2**20)]  # A number of environments or
 Episodes = Annotated[int, Field(ge=0, le=RETURNS)]
 Finite = Annotated[float, Field(allow_inf_nan=False)]
 MAGNITUDE_MAX = 1e30  # Larger magnitudes, and those that are not finite, are reported as this value.
+UNKNOWN_RETURN = -MAGNITUDE_MAX  # The return of a model without episodes ranks below all others.
 Magnitude = Annotated[float, Field(ge=0.0, le=MAGNITUDE_MAX)]
 RunId = Annotated[bytes, Field(max_length=8)]
 Text = Annotated[str, Field(max_length=TEXT_MAX_BYTES), AfterValidator(_check_printable)]
@@ -204,14 +205,9 @@ class Verdict(NamedTuple):
         return not self.is_trusted and self.state is not VerdictState.DISPUTED
 
     @property
-    def is_excluded(self) -> bool:
-        """Whether the node is faulty, or its strikes have not expired. Its episodes then don't count."""
-        return self.is_faulty or self.strikes > 0
-
-    @property
     def may_decide(self) -> bool:
-        """Whether the node may evaluate the model, and its callbacks may decide for all nodes."""
-        return self.is_trusted and not self.is_excluded
+        """Whether the node's episodes count, it may evaluate the model, and its callbacks may decide for all nodes."""
+        return self.is_trusted and not self.strikes
 
 
 class Standing(NamedTuple):
@@ -383,8 +379,9 @@ class ExchangeData:
     xid: ExchangeId
     version: Count
     checksum: Count
-    usual_distance: Magnitude = 0.0  # See ``plausibility.ExchangeSide`` for these two fields.
+    usual_distance: Magnitude = 0.0  # See ``plausibility.ExchangeSide`` for these three fields.
     jump: Magnitude = 0.0
+    model_return: Finite = UNKNOWN_RETURN
     remaining_bytes: Count = 0
     bytes_max: Count = COUNT_MAX
 
@@ -442,6 +439,7 @@ class TrainingStateData:
     version: Count
     optimizer_steps: Count
     processes: ProcessEntries
+    model_return: Finite = UNKNOWN_RETURN  # see ``LocalNodeState.model_return``
     offset: Count = 0
     remaining_bytes: Count = 0
 

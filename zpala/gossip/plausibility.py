@@ -12,6 +12,7 @@ process table relays each node's largest magnitudes and its ``Verdict``, so all 
     SUSPECTED --> DISPUTED    The vote is tied, as always with two nodes. The node trains on without averaging.
 
 In a tie, the node's own past decides: after a sudden jump, it copies a peer's state. A tie never ends a node.
+Neither does a value that may follow the node's own step count, before the majority has made as many steps.
 
 Two healthy models may also be too far apart to average, after a sleep or a partition. ``UsualDistance`` applies the
 rule to the distance of an exchange. The outdated side then copies the other, without a strike.
@@ -19,7 +20,6 @@ rule to the distance of an exchange. The outdated side then copies the other, wi
 
 from __future__ import annotations
 
-import math
 import statistics
 from collections import deque
 from typing import NamedTuple
@@ -28,7 +28,7 @@ from zpala.errors import ExitCode
 from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.magnitudes import largest
 from zpala.gossip.membership import LocalNodeState
-from zpala.gossip.messages import NO_MAGNITUDES, Magnitudes, Standing, Verdict, VerdictState
+from zpala.gossip.messages import NO_MAGNITUDES, UNKNOWN_RETURN, Magnitudes, Standing, Verdict, VerdictState
 from zpala.gossip.phases import EXITING, Phase
 
 # A magnitude is far above another if it exceeds it by this factor. The first that does is named as the evidence.
@@ -114,9 +114,9 @@ def _reference(peaks: Magnitudes, index: int) -> float:
 
 
 def _limit(voters: list[Voter], index: int) -> float:
-    """Returns the largest value of a magnitude that is plausible if all ``voters`` vote."""
+    """Returns the largest value of a magnitude that is plausible if all ``voters`` vote; 0 if none has shown one."""
     references = [_reference(voter.peaks, index) for voter in voters if voter.peaks[index]]
-    return FACTORS[index] * statistics.median_low(references) if references else math.inf
+    return FACTORS[index] * statistics.median_low(references) if references else 0.0
 
 
 def find_evidence(values: Magnitudes, past: Magnitudes, experience: int, voters: list[Voter]) -> list[Evidence]:
@@ -139,16 +139,21 @@ def find_evidence(values: Magnitudes, past: Magnitudes, experience: int, voters:
 class Plausibility:
     """Judges this node's magnitudes, keeps ``LocalNodeState.standing`` up to date, and logs all nodes' verdicts."""
 
-    def __init__(self, node: LocalNodeState, detector: FailureDetector, resumed: Magnitudes) -> None:
+    def __init__(
+        self, node: LocalNodeState, detector: FailureDetector, resumed: Magnitudes, *, shares_schedule: bool
+    ) -> None:
         self.verdicts: dict[int, Verdict] = {}  # the verdict on each rank that has one, including this node's
         self._node = node
         self._detector = detector
+        # A fast node may reach a new phase of a curriculum or schedule first, which changes these magnitudes.
+        self._of_progress = (*OF_ENVIRONMENTS, "statistics", *(() if shares_schedule else ("learning_rate",)))
+        self._onset_env_steps = 0  # this node's env_steps when it was last suspected without having a strike
         self._accepted = NO_MAGNITUDES  # the largest values that were plausible
         self._pending = resumed  # the largest values since then
         self._latest = NO_MAGNITUDES
         # Peers see these values until the strikes expire. So an event that is frequent on most nodes becomes usual.
         self._rejected = NO_MAGNITUDES
-        self._limits = (math.inf,) * len(FACTORS)  # Values up to these wait for the next heartbeat.
+        self._limits = (0.0,) * len(FACTORS)  # Values up to these wait for the next heartbeat.
         self._record = Verdict()  # the verdict while there is no evidence
         self._struck_at_update = 0
         self._suspected_at = 0.0
@@ -228,15 +233,23 @@ class Plausibility:
         if node.standing.verdict.is_trusted or (state is VerdictState.DISPUTED and is_decisive):
             node.counters["suspicions"] += 1
             self._suspected_at = now
+            if not self._record.strikes:
+                self._onset_env_steps = node.progress.env_steps
             self._env_steps_then = {voter.rank: voter.experience for voter in voters}
             state = VerdictState.SUSPECTED
         elif state is VerdictState.SUSPECTED and self._is_confirmed(evidence):
             state = VerdictState.OUTVOTED if is_decisive else VerdictState.DISPUTED
         if state is VerdictState.DISPUTED:
             self._pending = self._latest  # The dispute ends with its cause.
-        if state is VerdictState.OUTVOTED and evidence.has_majority and self._record.strikes + 1 >= STRIKES_MAX:
+        if state is VerdictState.OUTVOTED and self._must_end(evidence):
             state = VerdictState.ENDED
         self._set(self._verdict(state, evidence))
+
+    def _must_end(self, evidence: Evidence) -> bool:
+        """Returns whether this outvoted node has had its last strike, and can't just be ahead of the majority."""
+        env_steps_min = self._onset_env_steps + CONFIRMING_ENV_STEPS if evidence.magnitude in self._of_progress else 0
+        experienced = [voter for voter in evidence.against if voter.experience >= env_steps_min]
+        return self._record.strikes + 1 >= STRIKES_MAX and 2 * len(experienced) > evidence.nodes
 
     def end_node(self) -> None:
         """Stops this node, whose verdict is ENDED. Call it after the peers and the learner have got that verdict."""
@@ -326,12 +339,14 @@ class ExchangeSide(NamedTuple):
     new_updates: int  # the growth of its version since the two nodes last averaged
     usual_distance: float
     jump: float  # its longest step since it last averaged with any peer, relative to its parameters
+    model_return: float = UNKNOWN_RETURN  # see ``LocalNodeState.model_return``
 
 
 def outdated_side(distance: float, first: ExchangeSide, second: ExchangeSide) -> ExchangeSide | None:
     """Returns the side that must copy the other's state, or None if the two may average.
 
-    Two sides that have both learned are averaged even if they are far apart, unless their models are unrelated.
+    Two sides that have both learned are averaged even if they are far apart, unless their models are unrelated. Then
+    the side with the lower return yields.
     """
     if distance <= DISTANCE_FACTOR * max(first.usual_distance, second.usual_distance):
         return None
@@ -342,7 +357,8 @@ def outdated_side(distance: float, first: ExchangeSide, second: ExchangeSide) ->
     slower, faster = sorted((first, second), key=lambda side: side.new_updates)
     if faster.new_updates >= max(BEHIND_UPDATES_MIN, BEHIND_FACTOR * slower.new_updates):
         return slower
-    return min(first, second, key=lambda side: (side.version, -side.rank)) if is_unrelated else None
+    worse = min(first, second, key=lambda side: (side.model_return, side.version, -side.rank))
+    return worse if is_unrelated else None
 
 
 class UsualDistance:

@@ -85,7 +85,8 @@ class Protocol:
             members=Membership(cluster.settings),
             rng=rng,
             since=now,
-            version=history.version,
+            # A disputed model starts a run only if no other node has a checkpoint.
+            version=min(history.version, 1) if history.is_disputed else history.version,
             shares_steps=cluster.store is not None,
             has_extra_state=memory.extra_bytes_max > 0,
         )
@@ -110,8 +111,8 @@ class Protocol:
         self._shadow = ShadowParameters(self._pool)
         detector = self._detector = FailureDetector(node.members, node.settings)
         self._meter = ModelMeter(memory.schema)
-        self._plausibility = Plausibility(node, detector, history.magnitudes)
-        self._exchanges = ExchangeCoordinator(node, memory.schema, self._pool, self._shadow, self._plausibility)
+        self._plausibility = Plausibility(node, detector, history.magnitudes, shares_schedule=cluster.shares_schedule)
+        self._exchanges = ExchangeCoordinator(node, memory.schema, self._pool, self._shadow)
         known = self._known = ProcessTable(node, detector, goal.budget, history.resumed)
         self._joiner = Joiner(node, memory.state_parts, memory.extra_bytes_max)
         self._donor = Donor(node, memory.state_parts, known)
@@ -547,6 +548,8 @@ class Protocol:
             self._shadow.publish(buffer, published.version, published.applied_through)
             node.version = node.published_version = published.version
             self._set_progress(published.progress)
+            if not node.standing.verdict.is_trusted:  # When the learner gets its next buffer, it must know the verdict.
+                self._heartbeats.send_view_if_changed(now)
         else:
             self._pool.release(buffer)
         self._lend()

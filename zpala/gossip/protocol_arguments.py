@@ -46,6 +46,7 @@ class ClusterSpec:
     start_limit_s: float = 0.0  # the longest time that a node may need to start its environments
     store: TransitionStore | None = None  # the transitions of all nodes; None unless the nodes share them
     paced_by_updates: bool = False  # whether exchanges follow ``growing_batch`` instead of ``gossip.max_share``
+    shares_schedule: bool = True  # whether the learning rate follows the run's progress, instead of each node's own
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +72,7 @@ class PriorTraining:
     # before: that is the old run, which a forgotten node has kept alive.
     starts_anew: bool = False
     magnitudes: Magnitudes = NO_MAGNITUDES  # the sizes of a trained model, to compare it with the others' checkpoints
+    is_disputed: bool = False  # whether the model has trained apart, because it was unlike its peers
 
     def may_join(self, run_id: bytes) -> bool:
         """Returns whether the state of the run ``run_id`` may replace this process's state.

@@ -274,6 +274,8 @@ class Startup:
         self._joiner.reset()
         self._donor.hold(state, self._joiner.extra_state, now)
         self._known.merge(state.processes, state.run_id, now)
+        node.donor_return = state.model_return
+        node.copied_at = now
         self._report_earlier_training()
         if node.phase is Phase.JOINING:
             node.version = node.first_version = state.version

@@ -338,6 +338,7 @@ class Donor:
             version=state.header.version,
             optimizer_steps=state.header.optimizer_steps,
             processes=self._known.entries(now),
+            model_return=self._node.model_return(now),
             offset=start,
             remaining_bytes=size - stop,
         )

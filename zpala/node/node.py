@@ -11,7 +11,7 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -407,6 +407,7 @@ class Node:
                     rendezvous_client.connect(connection.proxy)
                     stack.callback(rendezvous_client.connect, None)
                 if self._join():
+                    stack.callback(self._judge_last_update)
                     # A finished run makes no update when it resumes, but its comparison with the controller may be due.
                     self._evaluations.updated(self._progress.cluster_env_steps, connection.view.lowest_rank)
                     reason = self._learner.train(self._after_update)
@@ -439,6 +440,11 @@ class Node:
             return reason
         _log.log(shutdown.level, "%s: %s; stopping", self._name, shutdown.cause)
         return EndReason.SIGNAL if shutdown.signal else EndReason.MEMORY
+
+    def _judge_last_update(self) -> None:
+        """Gets the verdict that decides about the final checkpoint, also after a signal or a failure."""
+        with suppress(Exception):  # An error, such as a lost GPU, must not hide why training has ended.
+            self._link.may_save()
 
     def _join(self) -> bool:
         """Waits for the other nodes to start the run, or loads a peer's training state if they already train.
@@ -494,8 +500,7 @@ class Node:
             self.report.request_row()
         if self._evaluations.out_of_patience:
             self._connection.end_run(EndReason.PATIENCE)
-        # This update has not been judged yet, so a node with a recent strike keeps its earlier checkpoints.
-        if self._saver.due() and not self._connection.view.verdict.is_excluded:
+        if self._saver.due() and self._link.may_save():
             self._callbacks.keep_state()
             self._saver.save()
         return self._callbacks.stopped

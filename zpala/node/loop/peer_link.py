@@ -55,6 +55,13 @@ class NodeGossipLink:
         self._report_magnitudes()
         self.connection.average(self._reported)
 
+    def may_save(self) -> bool:
+        """Returns whether the model is plausible enough for a checkpoint, once its last update has been judged."""
+        if not self.view.verdict.is_faulty:
+            self._report_magnitudes()
+            self.connection.await_verdict(self._reported)
+        return not self.view.verdict.is_faulty
+
     def listen(self, wait_s: float) -> None:
         with self._report.timed("gossip"):
             self._report_magnitudes()

@@ -18,7 +18,7 @@ from zpala.averaging.connection import GossipConnection
 from zpala.experience.progress_counters import ProgressCounters
 from zpala.experience.strategies.strategy import Strategy
 from zpala.gossip.events import RunStepCounts
-from zpala.gossip.messages import STEPS_MAX, EnvArgsUpdate
+from zpala.gossip.messages import STEPS_MAX, EnvArgsUpdate, VerdictState
 from zpala.gossip.protocol_arguments import PriorTraining
 from zpala.node.callbacks import CallbackRunner
 from zpala.node.reporting.metrics import MetricsAggregator
@@ -79,7 +79,13 @@ class SavedGossipState:
             counts = [list(count) for count in run.counts if count[:2] != this_process]
             counts.append([*this_process, self._progress.env_steps - run.reaped_env_steps])
         nonce = "" if run is None else run.run_id.hex()
-        return {"nonce": nonce, "version": connection.version, "counts": counts, "decision": connection.decision}
+        return {
+            "nonce": nonce,
+            "version": connection.version,
+            "counts": counts,
+            "decision": connection.decision,
+            "is_disputed": connection.view.verdict.state is VerdictState.DISPUTED,
+        }
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         resumed = None
@@ -88,7 +94,8 @@ class SavedGossipState:
             decision = self._callbacks.resume_decision(EnvArgsUpdate(*state["decision"]))
             run_id = bytes.fromhex(state["nonce"])
             resumed = RunStepCounts(run_id=run_id, rank=0, incarnation=0, counts=counts, decision=decision)
-        self.history = PriorTraining(version=int(state["version"]), resumed=resumed)
+        is_disputed = bool(state.get("is_disputed"))
+        self.history = PriorTraining(version=int(state["version"]), resumed=resumed, is_disputed=is_disputed)
 
     def rename(self, run_id: bytes) -> None:
         """Replaces the checkpoint's run id, if any, by ``run_id``, which all nodes of the rendezvous share."""
