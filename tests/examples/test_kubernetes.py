@@ -91,6 +91,6 @@ def test_the_failure_policy_uses_the_exit_statuses_of_zpala() -> None:
     rules = [rule for rule in COMMON["podFailurePolicy"]["rules"] if "onExitCodes" in rule]
     assert {rule["action"]: rule["onExitCodes"]["values"] for rule in rules} == {
         "Ignore": [ExitCode.STOPPED],
-        "FailIndex": [ExitCode.USAGE, ExitCode.NETWORK, 6],
+        "FailIndex": [ExitCode.USAGE, ExitCode.NETWORK, ExitCode.OUTVOTED],
         "FailJob": [ExitCode.TARGET_MISSED],
     }
