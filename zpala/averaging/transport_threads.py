@@ -76,9 +76,7 @@ class TransportThreads:
         self.find_refusals()
         if self._refusals and not self.proxy.rejections.is_admitted:
             host, advice = next(iter(self._refusals.items()))
-            raise SecurityError(
-                f"no peer has accepted this node, which would train apart from the others. {host.label}: {advice}."
-            )
+            raise SecurityError(f"no peer has accepted this node, so it would train alone. {host.label}: {advice}.")
 
     def _watch_hosts(self, worker: BackgroundThread) -> None:
         worker.ready()

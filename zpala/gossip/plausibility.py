@@ -121,7 +121,7 @@ def _limit(voters: list[Voter], index: int) -> float:
 
 def find_evidence(values: Magnitudes, past: Magnitudes, experience: int, voters: list[Voter]) -> list[Evidence]:
     """Applies the rule to a node's new ``values``. ``past`` has its largest plausible ones. A 0 is no measurement."""
-    found = []
+    evidence = []
     for index, (magnitude, value, factor) in enumerate(zip(Magnitudes._fields, values, FACTORS, strict=True)):
         if not value:
             continue
@@ -132,8 +132,8 @@ def find_evidence(values: Magnitudes, past: Magnitudes, experience: int, voters:
         nodes = len(voting) + 1
         if 2 * len(against) >= nodes:
             usual = max(voter.peaks[index] for voter in against)
-            found.append(Evidence(magnitude, value, usual, against, nodes, is_sudden))
-    return found
+            evidence.append(Evidence(magnitude, value, usual, against, nodes, is_sudden))
+    return evidence
 
 
 class Plausibility:

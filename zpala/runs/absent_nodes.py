@@ -71,7 +71,7 @@ def run_ids(nodes: Iterable[Path]) -> frozenset[str]:
 
 
 def best_elsewhere(nodes: Collection[Path]) -> str:
-    """Returns a clause that says on which other node and in which folder the best model is, or "" if on none."""
+    """Returns a clause that says on which other node and in which folder the best model is, or else ""."""
     records = [Evaluators.read(node) for node in nodes]
     ranks = {rank for record in records for rank in record.ranks}
     if not ranks or not (others := _other_hosts(nodes)):

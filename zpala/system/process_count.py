@@ -25,7 +25,7 @@ class ProcessCount(NamedTuple):
 
     def warn_if_more_than(self, nodes: int) -> None:
         if self.number > nodes:
-            _log.warning("%s, but this run has only %d node(s) so far; the others may train apart from it", self, nodes)
+            _log.warning("%s, but this run has only %d node(s) so far; the others may train separately", self, nodes)
 
 
 def process_count(environ: Mapping[str, str]) -> ProcessCount:
