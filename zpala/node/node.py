@@ -546,12 +546,15 @@ class Node:
         self._call_back(self._callbacks.keep_state)
         # Before its first update, a node has nothing to save, unless its log has transitions for that update, or it has
         # loaded a peer's state.
+        has_progress = self._progress.updates or self._progress.env_steps or self._log.saved_new_steps
+        # A resumed node that has missed the end still has its old model, which must not count as the run's final one.
+        has_missed_end = self._connection.drained == END_MISSED
         verdict = self._connection.view.verdict
         self._evaluations.judged(verdict, self._progress.cluster_env_steps)
         if verdict.is_faulty:
             _log.warning("this node writes no final checkpoint, because its model may be broken")
             saver.wait()
-        elif self._progress.updates or self._progress.env_steps or self._log.saved_new_steps:
+        elif has_progress and not has_missed_end:
             saver.finish(reason)
             if not saver.failed:
                 self._call_back(self._callbacks.call, "on_checkpoint", saver.last)
@@ -559,7 +562,7 @@ class Node:
         self._call_back(self._callbacks.call, "on_run_end", reason.value)
         self._setup.probe.finished()
         self._obey_stop_file()
-        if reason in FINISH_REASONS and shutdown.exit_code in FINISHED_CODES and self._connection.drained != END_MISSED:
+        if reason in FINISH_REASONS and shutdown.exit_code in FINISHED_CODES and not has_missed_end:
             if self._rendezvous_client is not None and not saver.failed and not verdict.is_faulty:
                 self._rendezvous_client.finish()
             self._evaluations.finish(self._progress.cluster_env_steps, self._setup.interrupted)
