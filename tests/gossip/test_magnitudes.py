@@ -59,6 +59,6 @@ def test_the_typical_reward_ignores_zeros_and_a_rare_large_reward() -> None:
     meter = ExperienceMeter()
     meter.is_enabled = True
     meter.add(np.array([0.0] * 500 + [1e6]), np.array([[1.0, -3.0]], np.float32))
-    assert meter.take() == Magnitudes(observation=3.0)
+    assert meter.take() == Magnitudes(largest_reward=1e6, observation=3.0)
     meter.add(np.full(REWARDS_MIN, -0.5), np.array([[255]], np.uint8))
-    assert meter.take() == Magnitudes(reward=0.5)
+    assert meter.take() == Magnitudes(reward=0.5, largest_reward=0.5)

@@ -11,6 +11,7 @@ import pytest
 from tests.sim.bad_nodes import ERROR_MAX, SETTINGS, TrackingLearner, tracking_cluster
 from tests.sim.cluster import VirtualCluster, ring
 from zpala.errors import ExitCode
+from zpala.gossip.magnitudes import REWARDS_KEPT, ExperienceMeter
 from zpala.gossip.messages import NO_MAGNITUDES, Magnitudes, Verdict, VerdictState
 from zpala.gossip.plausibility import ExchangeSide, Voter, find_evidence, outdated_side
 from zpala.gossip.protocol import Protocol
@@ -38,6 +39,22 @@ def test_a_value_is_implausible_far_above_those_of_half_of_the_nodes(
     voters = [Voter(rank, Magnitudes(reward=reward), 100) for rank, reward in enumerate(others)]
     found = find_evidence(Magnitudes(reward=500.0), NO_MAGNITUDES, 100, voters)
     assert [evidence.has_majority for evidence in found] == ([] if has_majority is None else [has_majority])
+
+
+@pytest.mark.parametrize(("last_reward", "is_implausible"), [(1.0, True), (90.0, True), (200.0, False)])
+def test_a_slow_node_accepts_a_curriculum_as_soon_as_it_has_seen_one_of_its_rewards(
+    last_reward: float, is_implausible: bool
+) -> None:
+    def measure(rewards: list[float]) -> Magnitudes:
+        meter = ExperienceMeter()
+        meter.is_enabled = True
+        meter.add(np.array(rewards), np.zeros(1))
+        return meter.take()
+
+    slow = Voter(1, measure([1.0] * REWARDS_KEPT + [last_reward]), 1000)
+    past = measure([1.0] * REWARDS_KEPT + [200.0])
+    found = find_evidence(measure([200.0] * REWARDS_KEPT), past, 4000, [slow])
+    assert [evidence.is_sudden for evidence in found] == ([True] if is_implausible else [])
 
 
 def test_young_nodes_vote_only_on_a_sudden_jump() -> None:

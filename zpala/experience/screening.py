@@ -40,7 +40,7 @@ from zpala.experience.transition_records import (
 )
 from zpala.gossip.magnitudes import REWARDS_MIN
 from zpala.gossip.messages import ExperienceLogId, Magnitudes
-from zpala.gossip.plausibility import CONFIRMING_ENV_STEPS, FACTORS, SENIORITY, Voter, find_evidence
+from zpala.gossip.plausibility import CONFIRMING_ENV_STEPS, FACTORS, OWN_REWARD_FACTOR, SENIORITY, Voter, find_evidence
 from zpala.gossip.transition_store import TransitionStore
 
 # Each column of ``StepFormat.sizes`` has the factor of this field of ``Magnitudes``.
@@ -104,7 +104,9 @@ class _NodeSizes:
         """Returns the size with which this node votes. It never votes against a reward like one of its own."""
         value = self.peaks[column].value
         if column == REWARD:
-            return max(value, 2 * self.largest_reward / FACTORS.reward) if value else self.largest_reward
+            return (
+                max(value, OWN_REWARD_FACTOR * self.largest_reward / FACTORS.reward) if value else self.largest_reward
+            )
         return max(value, 1.0) if column == OUTPUT else value  # A new model's outputs are nearly 0.
 
 

@@ -110,6 +110,7 @@ class ExperienceMeter:
         self.is_enabled = False  # A node that is alone has no peer to compare with, and saves the time.
         self._rewards: deque[float] = deque(maxlen=REWARDS_KEPT)
         self._new_rewards = 0
+        self._largest_reward = 0.0
         self._observation = 0.0
 
     def add(self, rewards: NDArray[Any], observations: NDArray[Any]) -> None:
@@ -118,6 +119,7 @@ class ExperienceMeter:
         sizes = np.abs(rewards[rewards != 0.0][-REWARDS_KEPT:]).tolist()
         self._rewards.extend(sizes)
         self._new_rewards += len(sizes)
+        self._largest_reward = max(self._largest_reward, bounded(max(sizes, default=0.0)))
         if observations.dtype.kind == "f":  # Pixels are bounded.
             size = max(float(observations.max(initial=0.0)), -float(observations.min(initial=0.0)))
             self._observation = max(self._observation, bounded(size))
@@ -128,7 +130,8 @@ class ExperienceMeter:
         if self._new_rewards >= REWARDS_MIN:
             self._new_rewards = 0
             reward = bounded(sorted(self._rewards)[len(self._rewards) // 2])
-        magnitudes = Magnitudes(reward=reward, observation=self._observation)
+        magnitudes = Magnitudes(reward=reward, largest_reward=self._largest_reward, observation=self._observation)
+        self._largest_reward = 0.0
         self._observation = 0.0
         return magnitudes
 
@@ -136,4 +139,5 @@ class ExperienceMeter:
         """Drops the transitions so far, so that they don't count against this node twice."""
         self._rewards.clear()
         self._new_rewards = 0
+        self._largest_reward = 0.0
         self._observation = 0.0

@@ -160,6 +160,7 @@ class Magnitudes(NamedTuple):
 
     learning_rate: Magnitude = 0.0  # without the factor for the number of nodes
     reward: Magnitude = 0.0  # the median of the absolute values of recent non-zero rewards
+    largest_reward: Magnitude = 0.0  # the largest absolute value of a reward; it affects only this node's vote
     observation: Magnitude = 0.0  # the largest absolute value of an element
     step: Magnitude = 0.0  # the root mean square of the change that one local update makes to the parameters
     parameters: Magnitude = 0.0  # the root mean square of the trainable parameters

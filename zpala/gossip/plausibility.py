@@ -20,6 +20,7 @@ rule to the distance of an exchange. The outdated side then copies the other, wi
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections import deque
 from typing import NamedTuple
@@ -32,7 +33,18 @@ from zpala.gossip.messages import NO_MAGNITUDES, UNKNOWN_RETURN, Magnitudes, Sta
 from zpala.gossip.phases import EXITING, Phase
 
 # A magnitude is far above another if it exceeds it by this factor. The first that does is named as the evidence.
-FACTORS = Magnitudes(learning_rate=10.0, reward=100.0, observation=100.0, step=10.0, parameters=10.0, statistics=100.0)
+FACTORS = Magnitudes(
+    learning_rate=10.0,
+    reward=100.0,
+    largest_reward=math.inf,
+    observation=100.0,
+    step=10.0,
+    parameters=10.0,
+    statistics=100.0,
+)
+# A node accepts a typical reward of up to this multiple of its own largest reward. Its median needs hundreds of rewards
+# to follow a curriculum, so it would otherwise outvote a faster node.
+OWN_REWARD_FACTOR = 2.0
 # The environments are the source of these magnitudes, so a peer needs ``CONFIRMING_ENV_STEPS`` to show a change.
 OF_ENVIRONMENTS = ("reward", "observation")
 CONFIRMING_ENV_STEPS = 512
@@ -113,10 +125,18 @@ def _reference(peaks: Magnitudes, index: int) -> float:
     return peaks[index]
 
 
+def _tolerated(voter: Voter, index: int) -> float:
+    """Returns the largest value of a magnitude that ``voter`` doesn't vote against."""
+    tolerated: float = FACTORS[index] * _reference(voter.peaks, index)
+    if Magnitudes._fields[index] == "reward":
+        return max(tolerated, OWN_REWARD_FACTOR * voter.peaks.largest_reward)
+    return tolerated
+
+
 def _limit(voters: list[Voter], index: int) -> float:
     """Returns the largest value of a magnitude that is plausible if all ``voters`` vote; 0 if none has shown one."""
-    references = [_reference(voter.peaks, index) for voter in voters if voter.peaks[index]]
-    return FACTORS[index] * statistics.median_low(references) if references else 0.0
+    limits = [_tolerated(voter, index) for voter in voters if voter.peaks[index]]
+    return statistics.median_low(limits) if limits else 0.0
 
 
 def find_evidence(values: Magnitudes, past: Magnitudes, experience: int, voters: list[Voter]) -> list[Evidence]:
@@ -128,7 +148,7 @@ def find_evidence(values: Magnitudes, past: Magnitudes, experience: int, voters:
         is_sudden = 0.0 < factor * _reference(past, index) < value
         voting = [voter for voter in voters if is_sudden or SENIORITY * voter.experience >= experience]
         voting = [voter for voter in voting if voter.peaks[index]]
-        against = [voter for voter in voting if factor * _reference(voter.peaks, index) < value]
+        against = [voter for voter in voting if _tolerated(voter, index) < value]
         nodes = len(voting) + 1
         if 2 * len(against) >= nodes:
             usual = max(voter.peaks[index] for voter in against)
