@@ -132,6 +132,14 @@ def rare_reward(position: int, count: int) -> Change:
     return scaled("rewards", position, position + count)
 
 
+def curriculum(name: str) -> Change:
+    def change(rank: int, steps: Steps) -> None:
+        first_round = 2 if rank == 1 else 4
+        steps[name][first_round * SHARE :] *= HUGE
+
+    return change
+
+
 def sparse_rewards(rank: int, steps: Steps) -> None:
     steps["rewards"] = 0.0
     steps["rewards"][5] = 0.01
@@ -150,6 +158,8 @@ def growing_observations(rank: int, steps: Steps) -> None:
         pytest.param(rare_reward(50, 1), id="a rare reward"),
         pytest.param(rare_reward(2 * SHARE - 10, 10), id="rare rewards at the end of a batch"),
         pytest.param(lambda rank, steps: scaled("rewards", 70 + 9 * rank, None, (rank,))(rank, steps), id="curriculum"),
+        pytest.param(curriculum("observations"), id="observations that one node shows rounds before the others"),
+        pytest.param(curriculum("rewards"), id="rewards that one node shows rounds before the others"),
         sparse_rewards,
         growing_observations,
     ],

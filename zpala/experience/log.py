@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from zpala.experience.files import CHUNK_BYTES, LogFileWriter
 from zpala.experience.replay import LogReplayBuffer
 from zpala.experience.screening import TransitionScreen
-from zpala.experience.strategies.pending_steps import Batch, EncodedTransition
+from zpala.experience.strategies.pending_steps import Batch, EncodedTransition, Stream
 from zpala.experience.strategies.strategy import Strategy
 from zpala.experience.transition_records import (
     IMPORTED,
@@ -73,7 +73,8 @@ class ExperienceLog:
         self.screen = None if store is None else TransitionScreen(step_format, store, strategy.log.rank)
         self._implausible: Counter[ExperienceLogId] = Counter()
         self._screened: Counter[ExperienceLogId] = Counter()  # the length of each log at its last review
-        self._postponed: Batch = {}  # the undecided transitions of earlier batches
+        self._postponed: Batch = {}  # the undecided and implausible transitions of earlier batches
+        self._postponed_implausible = 0
         self._packer = RolloutPacker()
         self._width = strategy.settings.slots  # the columns of a rollout that includes reused transitions
         if replay is not None and store is not None:
@@ -95,7 +96,7 @@ class ExperienceLog:
     @property
     def implausible_steps(self) -> int:
         """The number of transitions that this process has kept out of its batches or its replay buffer."""
-        return self._implausible.total()
+        return self._implausible.total() + self._postponed_implausible
 
     @property
     def new_steps(self) -> int:
@@ -208,7 +209,8 @@ class ExperienceLog:
     def _screen_batch(self, batch: Batch, *, is_new: bool) -> Batch:
         """Returns ``batch`` without its implausible and undecided transitions.
 
-        If they are new, it counts the implausible ones, and postpones the undecided ones while the strategy allows it.
+        If they are new, it postpones them while the strategy allows it, because the other nodes may catch up, as in a
+        curriculum. Then it drops the implausible ones, and keeps the undecided ones.
         """
         kept = {}
         for stream, steps in batch.items():
@@ -221,13 +223,21 @@ class ExperienceLog:
             for step, is_implausible, is_undecided in zip(steps, *masks, strict=True):
                 if is_implausible:
                     if is_new and self.replay is None:
-                        self._implausible[log] += 1
+                        self._leave_out(stream, step)
                 elif is_undecided and self.strategy.may_postpone(log, step):
                     if is_new:
                         self._postponed.setdefault(stream, []).append(step)
                 elif is_new or not is_undecided:
                     kept.setdefault(stream, []).append(step)
         return kept
+
+    def _leave_out(self, stream: Stream, step: EncodedTransition) -> None:
+        log, _ = stream
+        if self.strategy.may_postpone(log, step):
+            self._postponed.setdefault(stream, []).append(step)
+            self._postponed_implausible += 1
+        else:
+            self._implausible[log] += 1
 
     @property
     def _strategy_has_room(self) -> bool:
@@ -272,6 +282,7 @@ class ExperienceLog:
             self._review()
         postponed = self._postponed
         self._postponed = {}
+        self._postponed_implausible = 0
         new = self._screen_batch(_merged(postponed, batch), is_new=True)
         count = max(sum(map(len, batch.values())), sum(map(len, new.values())))
         reused = self.strategy.reused_steps(batch) if new else None
