@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.benchmarks import (
     allreduce,
     atari_speed,
+    bad_nodes,
     defaults,
     libraries,
     lock_and_averaging,
@@ -35,7 +36,11 @@ def tables() -> dict[str, dict[str, str]]:
             "uneven": uneven.table(data("uneven")),
             "peers": peers.table(data("peers")),
             "kills": peers.kills_table(data("peers")),
+            "healthy-nodes": bad_nodes.healthy_table(data("bad-nodes")),
             "allreduce": allreduce.table(data("allreduce")),
+        },
+        "../concepts/exchange.md": {
+            "faults": bad_nodes.faults_table(data("bad-nodes"), data("bad-nodes-unchecked")),
         },
         "papers.md": {
             "atari": papers.published_table(data("papers")),
