@@ -69,12 +69,12 @@ class Misspelt(zpala.Callback):
         self.set_env_args(gravty=1.0)
 
 def costly():
-    factor = 1 if "WAITS" in os.environ else -1000
+    factor = 1 if "WAITS" in os.environ else -30  # A much larger factor would count as a fault.
     return gymnasium.wrappers.TransformReward(gymnasium.make("CartPole-v1"), lambda reward: factor * reward)
 
 class Waits(zpala.Callback):
     def on_update(self):
-        if "WAITS" in os.environ and self.metrics.get("charts/cluster_return", 0) < -1000:
+        if "WAITS" in os.environ and self.metrics.get("charts/cluster_return", 0) < -100:
             print("waits", flush=True)
             Path("gate").read_text()  # a named pipe
             self.stop()
