@@ -27,11 +27,12 @@ def run(peers: Path, node: int) -> tuple[np.ndarray, np.ndarray]:
     model = torch.nn.Linear(SIZE, 1, bias=False)
     torch.nn.init.ones_(model.weight)
     with zpala.Gossip(model, peers=peers, name=f"n{node}") as gossip:
-        model.weight.data += 0.5 * torch.randn(SIZE, generator=torch.Generator().manual_seed(node))
+        # Models that are much further apart would count as unrelated, and one would replace the other.
+        model.weight.data += 0.2 * torch.randn(SIZE, generator=torch.Generator().manual_seed(node))
         start = model.weight.detach().numpy().copy()
-        for _ in range(300):  # a training loop would call optimizer.step() here
+        for _ in range(150):  # a training loop would call optimizer.step() here
             gossip.step()
-            time.sleep(0.01)
+            time.sleep(0.04)
     return start, model.weight.detach().numpy()
 
 
