@@ -120,7 +120,7 @@ class Machine:
         """Starts ``command`` in the folder ``work`` of this machine's disk."""
         script = f'mount --bind "$0" {HOME}; cd {HOME}/work; exec "$@"'
         inside = ("ip", "netns", "exec", self.name, "sh", "-ec", script, str(self.disk))
-        return self._processes(*command, command=inside, **VARIABLES)
+        return self._processes(*command, cwd=None, command=inside, **VARIABLES)
 
     def output(self, *command: object) -> str:
         process = self.start(*command)

@@ -357,9 +357,10 @@ def test_evaluations_with_implausible_rewards_do_not_count_for_patience(make: Ma
     evaluate(faulty, 100)
     model.value = -1e6
     evaluate(faulty, 200)
-    assert faulty.out_of_patience
+    was_out_of_patience = faulty.out_of_patience
     faulty.judged(SUSPECTED, 250)
     successor = make("n1", eval_patience=1)
     successor.updated(250, lowest_rank=0)
+    assert was_out_of_patience
     assert not faulty.out_of_patience
     assert not successor.out_of_patience

@@ -203,7 +203,7 @@ class TransitionScreen:
         exceeds = sizes > self._nodes[source].limits
         if exceeds.any() and source not in self._named:
             self._warn(source, int(exceeds.any(axis=0).argmax()))
-        is_implausible = exceeds.any(axis=1)
+        is_implausible = np.asarray(exceeds.any(axis=1))
         return is_implausible, np.isin(positions, self.undecided.get(log, ())) & ~is_implausible
 
     def _warn(self, source: _Source, column: int) -> None:
