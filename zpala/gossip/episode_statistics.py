@@ -16,8 +16,8 @@ CRASHED_MAX = 0.1
 # A node's fraction of the episodes is at most this multiple of its fraction of the env_steps. The
 # margin keeps the shares of equally fast nodes equal, although their measured speeds vary.
 SPEED_MARGIN = 2.0
-# The best node's mean counts at most as the target or the second best mean, whichever is higher, plus this fraction
-# of it. So one node with wrong values can't end the run, even if ``plausibility`` doesn't outvote it.
+# The best node's mean is capped at this relative margin above the target or the second best mean, whichever is higher.
+# So one node with wrong values can't end the run, even if ``plausibility`` doesn't outvote it.
 BEST_MARGIN = 0.25
 
 
