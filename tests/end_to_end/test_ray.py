@@ -127,9 +127,9 @@ class Machine:
         assert process.end() == 0, process.text
         return process.text
 
-    def kill_raylet(self) -> None:
+    def raylet(self) -> psutil.Process:
         descendants = psutil.Process(self._ray.pid).children(recursive=True)
-        next(process for process in descendants if process.name() == "raylet").kill()
+        return next(process for process in descendants if process.name() == "raylet")
 
     def nodes(self) -> list[Path]:
         """Returns the directories that nodes have on this machine."""
@@ -205,7 +205,7 @@ def test_a_run_survives_a_lost_raylet_and_ctrl_c(head: Machine, workers: Workers
     launcher.wait_for("averaged with 1/1")
 
     (abandoned,) = lost.nodes()
-    lost.kill_raylet()
+    lost.raylet().kill()
     launcher.wait_for(rf"\[{abandoned.name}\] waiting for Ray")
     assert wait_until(lambda: exit_code(abandoned)) == ExitCode.STOPPED  # It must not train beside its successor.
     spare = workers.add(cpus=1)
@@ -238,11 +238,15 @@ def test_a_run_survives_a_lost_raylet_and_ctrl_c(head: Machine, workers: Workers
 
 def test_a_stopped_job_continues_on_another_machine(head: Machine, workers: Workers) -> None:
     latest = head.disk / "runs/latest"
-    small = workers.add(cpus=1)
+    dying = workers.add(cpus=1).raylet()
+    dying.suspend()  # Ray will place the node there, as on a machine whose death it hasn't noticed yet.
     # Ray kills the launcher at once, so it can't fetch the checkpoint on a machine of any speed.
     environment = json.dumps({"env_vars": {"RAY_JOB_STOP_WAIT_TIME_S": "0"}, "excludes": ["runs"]})
     submit = (*RAY, "job", "submit", "--working-dir", ".", "--runtime-env-json", environment)
     job = head.start(*submit, "--submission-id", "first", "--", *ZPALA, *LAUNCH, "-n", 1)
+    job.wait_for("waiting for Ray to place n0")
+    dying.kill()
+    small = workers.add(cpus=1)
     job.wait_for(r"env_steps \d{3}|env_steps \d+,")
     head.output(*RAY, "job", "stop", "first")
     (node,) = small.nodes()

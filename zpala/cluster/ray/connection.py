@@ -14,6 +14,7 @@ import socket
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
@@ -27,6 +28,8 @@ from zpala.system.stdio import printable
 from zpala.version import exact_version
 
 _INSTALL = "Install the same commit of zpala in the Python of Ray on all machines."
+# Ray places actors on a dead machine until its health checks fail. Only this text tells such an actor from others.
+_NEVER_RAN = "The actor never ran"
 _connecting = threading.Lock()
 
 T = TypeVar("T")
@@ -107,15 +110,26 @@ class RayConnection:
         import ray
 
         self._opened = opened
-        self._actor = ray.remote(HelperActor).options(**options).remote(setup, variables)
+        self._new_actor = partial(ray.remote(HelperActor).options(**options).remote, setup, variables)
+        self._request_actor()
+
+    def _request_actor(self) -> None:
+        self._actor = self._new_actor()
         self._identity = self._actor.identify.remote()
 
     def is_pending(self) -> bool:
-        """Returns whether Ray has yet to start the actor."""
+        """Returns whether Ray has yet to start the actor. It requests another one if Ray has chosen a dead machine."""
         import ray
 
-        ready, _ = ray.wait([self._identity], timeout=0)
-        return not ready
+        if not ray.wait([self._identity], timeout=0)[0]:
+            return True
+        try:
+            ray.get(self._identity, timeout=IMPORT_S)
+        except ray.exceptions.RayError as error:
+            if _NEVER_RAN in str(error):
+                self._request_actor()
+                return True
+        return False  # ``open`` reports any other error.
 
     def open(self) -> None:
         import ray
