@@ -2,7 +2,7 @@
 
     python -m tests.benchmarks.bad_nodes
     python -m tests.benchmarks.bad_nodes ppo:none:4 ppo:rewards:4 --seeds 1
-    python -m tests.benchmarks.bad_nodes pala:none:4 pala:step:4 pala:none:16 --seeds 1    # Breakout, for hours
+    python -m tests.benchmarks.bad_nodes pala:none:4 pala:step:4 --seeds 1    # Breakout, for 40 core minutes
 
 An arm is ALGORITHM:SCENARIO:NODES. The scenario is "none", a fault of the last node, or "events". A run with "events"
 is healthy, but has a late joiner, a node that is four times slower, a rare large reward that one node finds first, a
@@ -54,7 +54,7 @@ TASKS = {
     "ppo": Task(6_000, "num_steps=64 epochs=2"),
     "dqn": Task(3_200, REPLAY),
     "sac": Task(3_200, f"{REPLAY} initial_temperature=0.05"),
-    "pala": Task(2_000_000, "", untrained_return=1.7),  # Random play has this return in Mnih et al. 2015.
+    "pala": Task(300_000, "", untrained_return=1.7),  # Random play has this return in Mnih et al. 2015.
 }
 DEFAULT_ARMS = (
     *(f"a2c:{scenario}:4" for scenario in ("none", *FAULTS)),
@@ -75,7 +75,7 @@ class Run(LocalNodes):
         self._options = ["--seed", str(seed), "--resume", "auto", "--set=node.compile=false"]
         self._options.append("--set=run.log_interval_s=1")
         if algorithm == "pala":
-            self._options += ["--preset", "pala", "--env", "BreakoutNoFrameskip-v4"]
+            self._options += ["--preset", "pala", "--env", "BreakoutNoFrameskip-v4", "--set=node.threads=1"]
             return
         self._options += ["--env", f"{CODE}:Largest", "--env-arg", f"step_s={4 * RUN_S / env_steps}"]
         self._options += ["--env-arg", f"is_continuous={str(algorithm == 'sac').lower()}"]
@@ -167,9 +167,11 @@ def train(arm: str, seed: int, env_steps: int | None) -> Result:
         scenarios = {"restart": run.with_restart, "sleep": run.with_sleeper, "events": run.with_events}
         scenarios.get(scenario, partial(run.with_fault, scenario))()
         assert max(row["cluster_env_steps"] for row in run.last_rows) >= run.budget
-        if scenario != "events":
-            env_args = {} if algorithm == "pala" else {"step_s": 0.0}
-            evaluation = zpala.evaluate(run.folder / "run", env_args=env_args, trust=True)
+        if algorithm == "pala":  # Games are costly, so only one healthy node plays, after the final averaging.
+            (score,) = zpala.evaluate(run.directory(0), episodes=60, stochastic=True, trust=True).scores
+            result |= {"return": round(score.mean, 2), "return_std": round(score.std, 2)}
+        elif scenario != "events":
+            evaluation = zpala.evaluate(run.folder / "run", env_args={"step_s": 0.0}, trust=True)
             result["return"] = round(evaluation.scores[-1].mean, 2)
         for name in COUNTERS:
             result[name] = sum(row.get(f"gossip/{name}", 0) for row in run.last_rows)

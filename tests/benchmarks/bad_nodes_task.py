@@ -24,7 +24,7 @@ INJECTED = "the fault has begun"
 # These are fractions of the run's budget.
 WARM_UP = 0.1
 FAULT_AT = 0.4
-PARTITION = (0.3, 0.45)
+PARTITION = (0.25, 0.55)  # It must last until the nodes have noticed it.
 RARE_REWARDS_AT = 0.6  # The first node finds them from the start.
 CURRICULUM_AT = 0.7
 
