@@ -6,8 +6,8 @@
     python -m tests.benchmarks.scaling minatar     # 1, 4 and 8 nodes, with and without the rule (pip install minatar)
     python -m tests.benchmarks.scaling speed-up --only Breakout-16 --seeds 1 --env-steps 100000
 
-Each arm first times two nodes with the settings of all its nodes, on a core each, over a link of limited bandwidth.
-That needs Linux with ``unshare`` and ``tc``, and an idle machine. Then all nodes train, with no more exchanges per
+First, two nodes are timed with the settings of each arm, on a core each, over a link of limited bandwidth. Only that
+needs Linux with ``unshare`` and ``tc``, and an idle machine. Then all nodes train, with no more exchanges per
 update than the pair had, or than the protocol's simulator gives them. The first node's checkpoints play new episodes
 with sampled actions. The estimated time is the env_steps per node, divided by the speed of a node of the pair.
 
@@ -24,7 +24,7 @@ import subprocess
 import tempfile
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
-from itertools import pairwise
+from itertools import pairwise, product
 from pathlib import Path
 
 import zpala
@@ -220,16 +220,17 @@ def train(arm: Arm, seed: int, timing: Result, folder: Path, episodes: int) -> R
     }
 
 
-def measure(arm: Arm, seed: int, data: Path, folder: Path, episodes: int) -> None:
-    """Appends the arm's timing and its run to ``data``, unless it has them. A timing on a busy machine is repeated."""
-    stored = read_results(data)
-    timings = select(stored, kind="timing", name=arm.name)
-    if not timings or timings[-1]["cpu_share"] < IDLE_CPU_SHARE:
-        timings.append({"kind": "timing", "name": arm.name, "commit": source_commit(), **time_pair(arm)})
-        append_result(data, timings[-1])
-    if not select(stored, kind="run", name=arm.name, env_steps=arm.env_steps, seed=seed):
-        run = {"kind": "run", "name": arm.name, "commit": source_commit(), **asdict(arm)}
-        append_result(data, run | train(arm, seed, timings[-1], folder, episodes))
+def measure(arms: Sequence[Arm], seeds: Sequence[int], data: Path, folder: Path, episodes: int) -> None:
+    """Appends the timings and then the runs that ``data`` lacks. A timing on a busy machine is repeated."""
+    for arm in arms:
+        if speed_of(read_results(data), arm.name) is None:
+            append_result(data, {"kind": "timing", "name": arm.name, "commit": source_commit(), **time_pair(arm)})
+    for seed, arm in product(seeds, arms):
+        stored = read_results(data)
+        if not select(stored, kind="run", name=arm.name, env_steps=arm.env_steps, seed=seed):
+            timing = select(stored, kind="timing", name=arm.name)[-1]
+            run = {"kind": "run", "name": arm.name, "commit": source_commit(), **asdict(arm)}
+            append_result(data, run | train(arm, seed, timing, folder, episodes))
 
 
 # ---- reporting -------------------------------------------------------------------------------------------------------
@@ -335,7 +336,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("task", choices=TASKS)
     parser.add_argument("--only", nargs="+", metavar="ARM", help="run only these arms, such as Breakout-16")
-    parser.add_argument("--seeds", type=int, nargs="+", default=[1001, 1002])
+    parser.add_argument("--seeds", type=int, nargs="*", default=[1001, 1002], help="without any, it only times")
     parser.add_argument("--env-steps", type=int, help="end each run after N env_steps of all nodes, with its schedule")
     parser.add_argument("--checkpoints", type=int, help="number of evaluated checkpoints of each run")
     parser.add_argument("--episodes", type=int, default=30, help="new episodes that each checkpoint plays")
@@ -346,9 +347,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if unknown := set(options.only or ()) - arms.keys():
         parser.error(f"--only {unknown.pop()}: the arms of {options.task} are {', '.join(arms)}")
     changes = {name: value for name in ("env_steps", "checkpoints") if (value := getattr(options, name))}
-    for seed in options.seeds:
-        for name in options.only or arms:
-            measure(replace(arms[name], **changes), seed, options.data, options.runs, options.episodes)
+    chosen = [replace(arms[name], **changes) for name in options.only or arms]
+    measure(chosen, options.seeds, options.data, options.runs, options.episodes)
     results = read_results(options.data)
     print(table(results))
     if (score := atari_5(results)) is not None:
