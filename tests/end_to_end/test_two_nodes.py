@@ -67,6 +67,16 @@ def test_they_take_different_lines_and_become_one_run(processes: Processes) -> N
 
 
 @pytest.mark.slow
+def test_the_final_averaging_includes_the_delayed_steps_of_a_growing_batch(processes: Processes) -> None:
+    """The learning rate stays so high that one step exceeds the tolerance."""
+    options = ("--env=CartPole-v1", "--workers=1", "--lr=0.05", "--set=algorithm.optimizer=soap")
+    pair, directories = run_twice(processes, BUDGET, *options, "--set=gossip.max_staleness=2")
+    pair[0].wait_for("aims at 0.35 exchange")
+    assert min(column(directory, "gossip/exchanges")[-1] for directory in directories) > 10
+    assert spread(directories) <= 0.001
+
+
+@pytest.mark.slow
 def test_without_gossip_they_share_the_budget_and_grow_apart(processes: Processes) -> None:
     _, directories = run_twice(processes, LONG_BUDGET, *PACED, "--set=gossip.enabled=false")
     assert {column(directory, "gossip/exchanges")[-1] for directory in directories} == {0.0}

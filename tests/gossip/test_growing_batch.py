@@ -18,8 +18,8 @@ from zpala.gossip.partners import ExchangeQuota
         (4, 1 / 2, 0.5, 4**0.75),
         (16, 1 / 4, 4.0, 8.0),
         (16, 1.0, 4.0, 8.0),  # Nodes with many cores keep all their environments.
-        (16, 1 / 4, 1.0, 5.0),
-        (16, 1 / 4, 1 / 4, 2.5),
+        (16, 1 / 4, 1.0, 8.0),
+        (16, 1 / 4, 1 / 4, 4.0),
         (16, 1 / 4, 0.0, 1.0),
         (4, 1 / 4, 1.0, 2.0),  # Twelve of 16 nodes are missing.
         (1, 1 / 4, 0.0, 0.5),

@@ -22,6 +22,8 @@ from zpala.node.loop.node_count_scaling import (
     own_environments,
 )
 from zpala.node.setup.build import create_algorithm
+from zpala.node.state.averaged_model import TrainingStateAdapter
+from zpala.node.state.training_state import TrainingState
 
 spec_of = cache(environment_spec)  # Loading a game takes much longer than a case.
 
@@ -61,7 +63,7 @@ def test_only_the_batch_of_pala_grows(preset: str) -> None:
 def test_a_node_says_how_it_scales() -> None:
     config = load_config(None, {"preset": "pala", "environment.workers": 0})
     (line,) = describe_scaling(config, spec_of("ALE/Pong-v5"), nodes=16, own_envs=4)
-    assert "by up to 5, and aims at 1 exchange" in line
+    assert "by up to 8, and aims at 1 exchange" in line
     assert not describe_scaling(config, spec_of("ALE/Pong-v5"), nodes=1, own_envs=16)
 
 
@@ -80,11 +82,36 @@ def test_too_few_exchanges_lower_the_learning_rate_with_one_warning(caplog: pyte
         return factor
 
     with caplog.at_level(logging.INFO, "zpala.node.loop.node_count_scaling"):
-        assert factor_with(updates_per_exchange=1) == pytest.approx(5.0)
+        assert factor_with(updates_per_exchange=1) == pytest.approx(8.0)
         assert algorithm.max_grad_norm == 16 * config.algorithm.max_grad_norm
         assert not caplog.records
-        assert factor_with(updates_per_exchange=4) == pytest.approx(2.5, rel=0.05)
-        assert factor_with(updates_per_exchange=1) == pytest.approx(5.0)
+        assert factor_with(updates_per_exchange=4) == pytest.approx(4.0, rel=0.05)
+        assert factor_with(updates_per_exchange=1) == pytest.approx(8.0)
     warning, recovery = caplog.records
     assert (warning.levelname, recovery.levelname) == ("WARNING", "INFO")
     assert "0.25 times per update instead of 1" in warning.message
+
+
+def test_peers_get_each_step_one_update_before_the_node_acts_with_it() -> None:
+    config = load_config(None, {"algorithm.optimizer": "soap", "network.hidden_sizes": [8]})
+    node, undelayed = (create_algorithm(config, spec_of("CartPole-v1"), 0, torch.device("cpu")) for _ in range(2))
+    scaling = GrowingBatchScaling(node, environment_share=1.0)
+    snapshot = torch.empty_like(node.flat.parameters)
+    generator = torch.Generator().manual_seed(0)
+
+    def update(peers: int) -> None:
+        scaling.begin(cast(GossipLink, SimpleNamespace(view=ClusterView(live=peers), applied=[])))
+        gradients = torch.randn(node.flat.numel, generator=generator)
+        for algorithm in (node, undelayed):
+            algorithm.optimizer.step(algorithm.flat.parameters, gradients, 1.0, is_clipped=True)
+        TrainingStateAdapter(TrainingState(node)).copy_parameters(snapshot)
+
+    for peers in (0, 3, 3, 3, 0, 0, 1):
+        before = undelayed.flat.parameters.clone()
+        update(peers)
+        torch.testing.assert_close(snapshot, undelayed.flat.parameters)
+        torch.testing.assert_close(node.flat.parameters, before if peers else snapshot)
+
+    scaling.restart()  # A peer's model has replaced this node's, so the delayed step must not reach it.
+    update(peers=1)
+    torch.testing.assert_close(node.flat.parameters, before)

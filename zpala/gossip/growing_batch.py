@@ -7,6 +7,10 @@ growth.
 Longer steps also drive the nodes apart, and learning collapses if their models differ too much. Their distance is about
 proportional to the learning rate, divided by the square root of the exchanges per update. So the exchanges that a node
 achieves limit its learning rate.
+
+A step is meant for the average, and is far too long for the small batch from which it came. So a node with peers delays
+each step by one update (``Optimizer.delay_steps``). Its snapshots contain the step at once, and an exchange usually
+averages it before the node acts with it.
 """
 
 from __future__ import annotations
@@ -15,10 +19,9 @@ import math
 
 from zpala.gossip.snapshots import MAX_QUEUED
 
-# The highest factor of the learning rate with one exchange per update. In a model of 16 nodes on Breakout, 8 was best
-# with instant averaging, but too high if an exchange takes effect an update later, as it does here. That delay doubles
-# the variance between the nodes.
-FACTOR_AT_ONE_EXCHANGE = 5.0
+# The highest factor of the learning rate with one exchange per update. In a model of 16 nodes on Breakout, 8 was
+# better than 4 with one exchange per update, and too high with half as many.
+FACTOR_AT_ONE_EXCHANGE = 8.0
 
 
 def environments_per_node(num_envs: int, nodes: int) -> int:

@@ -84,7 +84,7 @@ class GrowingBatchScaling:
     """Sets the learning rate's multiplier by the live nodes and the exchanges per update, and warns if those are few.
 
     This node has the fraction ``environment_share`` of ``num_envs``. The gradient clipping threshold is the configured
-    ``max_grad_norm`` times the number of live nodes.
+    ``max_grad_norm`` times the number of live nodes. While the node has peers, its optimiser delays its steps.
     """
 
     def __init__(self, algorithm: Algorithm, environment_share: float) -> None:
@@ -103,6 +103,7 @@ class GrowingBatchScaling:
             self._nodes = nodes
             self._algorithm.max_grad_norm.fill_(nodes * self._algorithm.settings.max_grad_norm)
             self._updates = self._exchanges = 0
+        self._algorithm.optimizer.delay_steps(nodes > 1)
         self._recent_exchanges += EXCHANGE_SMOOTHING * (len(link.applied) - self._recent_exchanges)
         self._exchanges += len(link.applied)
         return self._factor(self._recent_exchanges)
@@ -114,7 +115,9 @@ class GrowingBatchScaling:
             self._updates = self._exchanges = 0
 
     def restart(self) -> None:
-        """Does nothing, because the multiplier doesn't depend on the model."""
+        """Drops the delayed step, which belongs to the parameters that a peer's have replaced."""
+        if (delayed_step := self._algorithm.optimizer.delayed_step) is not None:
+            delayed_step.zero_()
 
     def _factor(self, exchanges: float) -> float:
         return growing_batch.learning_rate_factor(self._nodes, self._environment_share, exchanges)

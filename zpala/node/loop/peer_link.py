@@ -49,6 +49,7 @@ class NodeGossipLink:
         self.strategy.poll(self)
 
     def drain(self, reason: str) -> None:
+        self._updates.algorithm.optimizer.delay_steps(False)
         self.connection.drain(reason, self._refresh(), DRAIN_S + 5.0)
 
     def average(self) -> None:

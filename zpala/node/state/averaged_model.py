@@ -39,7 +39,9 @@ class TrainingStateAdapter:
         self.extra_bytes_max = ENTRIES_BYTES_MAX + sum(tensor.nbytes for tensor in algorithm.run_state.state().values())
 
     def copy_parameters(self, out: Tensor) -> None:
-        out.copy_(self._flat.parameters)
+        """Includes the optimiser's delayed step, so that peers average it before this node acts with it."""
+        delayed_step = self._state.algorithm.optimizer.delayed_step
+        out.copy_(self._flat.parameters if delayed_step is None else self._flat.parameters + delayed_step)
 
     def add(self, delta: Tensor) -> None:
         for part in self._flat.averaged():

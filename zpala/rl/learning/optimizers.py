@@ -38,6 +38,7 @@ class Optimizer(ABC):
         steps: Number of optimiser steps so far.
         state: The optimiser's float32 vectors by name, such as the moments of Adam.
         max_grad_norm: The L2 norm to which ``step`` clips the gradients. ``Algorithm`` sets it from the settings.
+        delayed_step: f32[numel], the last step if the parameters don't contain it yet, or None; see ``delay_steps``.
         hooks: Functions that are called after every step. The node adds one, which serves peers and handles signals.
 
     Example:
@@ -53,9 +54,10 @@ class Optimizer(ABC):
         self.steps = 0
         self.state: dict[str, Tensor] = {}
         self.max_grad_norm: float | Tensor | None = None
+        self.delayed_step: Tensor | None = None
         self.hooks: list[Callable[[], None]] = []
         self._epsilon = settings.optimizer_epsilon
-        self._learning = flat.learning
+        self._flat = flat
         self._groups: list[_Group] = []
 
     def add_group(self, span: slice, *, lr_factor: float = 1.0, period: int = 1) -> _Group:
@@ -72,6 +74,24 @@ class Optimizer(ABC):
         self._groups.append(_Group(span, lr_factor, period))
         return self._groups[-1]
 
+    def delay_steps(self, is_delayed: bool) -> None:
+        """Sets whether each step changes the parameters only during the next ``step``. False adds any delayed step.
+
+        The node calls it if peers average each step before this node acts with it; see ``gossip/growing_batch.py``.
+        """
+        if not is_delayed:
+            self._add_delayed_step(self._flat.parameters)
+            self.delayed_step = None
+        elif self.delayed_step is None:
+            self.delayed_step = torch.zeros_like(self._flat.parameters)
+
+    @torch.no_grad()
+    def _add_delayed_step(self, parameters: Tensor) -> None:
+        if self.delayed_step is not None:
+            for part in self._flat.learning():
+                parameters[part].add_(self.delayed_step[part])
+            self.delayed_step.zero_()
+
     @torch.no_grad()
     def step(self, parameters: Tensor, gradients: Tensor, lr: float, *, is_clipped: bool = False) -> None:
         """Changes ``parameters`` f32[numel] in place, with the learning rate ``lr``.
@@ -80,15 +100,17 @@ class Optimizer(ABC):
         """
         if self.max_grad_norm is not None and not is_clipped:
             clip_gradient_norm(gradients, self.max_grad_norm)
+        self._add_delayed_step(parameters)
+        target = parameters if self.delayed_step is None else self.delayed_step
         for part, number, lr_factor in self._parts_to_update():
-            self._update(parameters[part], gradients[part], part, number, lr * lr_factor)
+            self._update(target[part], gradients[part], part, number, lr * lr_factor)
         self.steps += 1
         for hook in self.hooks:
             hook()
 
     @abstractmethod
     def _update(self, parameters: Tensor, gradients: Tensor, part: slice, number: int, lr: float) -> None:
-        """Updates ``parameters``, the slice ``part`` of the flat vector, in place.
+        """Adds a step to ``parameters``, the slice ``part`` of the flat vector or of ``delayed_step``.
 
         ``number`` counts the updates of this slice, from 1.
         """
@@ -96,7 +118,7 @@ class Optimizer(ABC):
     def _parts_to_update(self) -> Iterator[tuple[slice, int, float]]:
         """Yields each parameter slice that this step updates, with its update count (from 1) and its ``lr_factor``."""
         edges = {edge for group in self._groups for edge in (group.span.start, group.span.stop)}
-        for part in self._learning():
+        for part in self._flat.learning():
             inner = sorted(edge for edge in edges if part.start < edge < part.stop)
             for start, stop in pairwise([part.start, *inner, part.stop]):
                 lr_factor = 1.0
