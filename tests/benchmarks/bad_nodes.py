@@ -1,8 +1,8 @@
 """Measures what one faulty node of four costs, and whether healthy nodes are taken for faulty ones.
 
     python -m tests.benchmarks.bad_nodes
-    python -m tests.benchmarks.bad_nodes ppo:none:4 ppo:rewards:4 --seeds 1
-    python -m tests.benchmarks.bad_nodes pala:none:4 pala:step:4 --seeds 1    # Breakout, for 40 core minutes
+    python -m tests.benchmarks.bad_nodes ppo:none:4 ppo:rewards:4 --seeds 11
+    python -m tests.benchmarks.bad_nodes pala:none:4 pala:step:4 --seeds 11    # Breakout, for 40 core minutes
 
 An arm is ALGORITHM:SCENARIO:NODES. The scenario is "none", a fault of the last node, or "events". A run with "events"
 is healthy, but has a late joiner, a node that is four times slower, a rare large reward that one node finds first, a
@@ -15,6 +15,7 @@ from __future__ import annotations
 import argparse
 import re
 import signal
+import statistics
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -182,12 +183,11 @@ def train(arm: str, seed: int, env_steps: int | None) -> Result:
 
 
 def share_of_gain(result: Result, results: Sequence[Result]) -> str:
-    """Returns a run's gain over the untrained policy, as a share of that of the undisturbed run with its seed."""
+    """Returns a run's gain over the untrained policy, as a share of the undisturbed runs' mean gain."""
     algorithm, _, count = result["arm"].split(":")
     untrained = TASKS[algorithm].untrained_return
-    for undisturbed in select(results, arm=f"{algorithm}:none:{count}", seed=result["seed"]):
-        return f"{(result['return'] - untrained) / (undisturbed['return'] - untrained):.2f}"
-    return "?"
+    gains = [run["return"] - untrained for run in select(results, arm=f"{algorithm}:none:{count}")]
+    return f"{(result['return'] - untrained) / statistics.mean(gains):.2f}" if gains else "?"
 
 
 def faults_table(results: Sequence[Result], without_rule: Sequence[Result] = ()) -> str:
@@ -229,7 +229,7 @@ def healthy_table(results: Sequence[Result]) -> str:
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("arms", nargs="*", default=DEFAULT_ARMS, help=f"faults: {', '.join(FAULTS)}")
-    parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
+    parser.add_argument("--seeds", type=int, nargs="+", default=[11, 12, 13])
     parser.add_argument("--env-steps", type=int, help="budget of all nodes together, instead of the task's")
     parser.add_argument("--data", type=Path, default=Path("bad-nodes.jsonl"))
     options = parser.parse_args(arguments)
