@@ -13,6 +13,7 @@ from tests.benchmarks import (
     papers,
     published,
     same_run,
+    scaling,
     uneven,
 )
 from tests.benchmarks.peers import __main__ as peers
@@ -45,6 +46,7 @@ def tables() -> dict[str, dict[str, str]]:
         "papers.md": {
             "atari": papers.published_table(data("papers")),
             "games": papers.games_table(data("papers")),
+            "speed-up": scaling.table(data("scaling")),
             "scaling": papers.scaling_table(data("papers")),
             "speed": atari_speed.table(data("atari-speed")),
             "lock": lock_and_averaging.table(data("lock-and-averaging")),
@@ -65,6 +67,7 @@ def main() -> None:
             write_table(RESULTS / page, name, table)
     same_run.draw(data("same-run"), "film", RESULTS / "film-returns.png")
     many_simulators.draw(data("many-simulators"), "film", RESULTS / "many-simulators.png")
+    scaling.draw(data("scaling"), RESULTS / "scaling.png")
     papers.draw(data("papers"), papers.PICTURE)
 
 

@@ -279,7 +279,8 @@ def speed_ups(results: Sequence[Result], runs: Sequence[Result]) -> list[str]:
 def table(results: Sequence[Result]) -> str:
     """Returns a row for each arm, with the medians of its seeds."""
     rows = []
-    for name in dict.fromkeys(run["name"] for run in select(results, kind="run")):
+    in_order = sorted(select(results, kind="run"), key=lambda run: (run["game"], run["learner"], run["nodes"]))
+    for name in dict.fromkeys(run["name"] for run in in_order):
         runs = longest_runs(results, name=name)
         speed = speed_of(results, name)
         cells = [
