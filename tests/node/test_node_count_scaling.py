@@ -112,6 +112,7 @@ def test_peers_get_each_step_one_update_before_the_node_acts_with_it() -> None:
         torch.testing.assert_close(snapshot, undelayed.flat.parameters)
         torch.testing.assert_close(node.flat.parameters, before if peers else snapshot)
 
+    before = node.flat.parameters.clone()
     scaling.restart()  # A peer's model has replaced this node's, so the delayed step must not reach it.
     update(peers=1)
     torch.testing.assert_close(node.flat.parameters, before)
