@@ -17,6 +17,8 @@ from tests.rl.rollouts import spec
 from zpala.config.precedence import load_config
 from zpala.environments.stepping.preflight import find_format
 from zpala.node.setup.build import create_algorithm
+from zpala.node.state.averaged_model import TrainingStateAdapter
+from zpala.node.state.training_state import TrainingState
 from zpala.results.rollouts import load_agent
 from zpala.rl.action_spaces import Box
 from zpala.rl.learning.cuda_graphs import CudaRecorder
@@ -92,6 +94,24 @@ def test_learning_on_a_gpu_equals_learning_on_the_cpu(name: str, cuda: Pretended
                 torch.testing.assert_close(one.cpu(), other, rtol=1e-4, atol=1e-5)
             cuda.waits.clear()
             steps = agent.optimizer.steps
+
+
+@pytest.mark.slow
+def test_delayed_steps_on_a_gpu_reach_the_snapshot_as_on_the_cpu(cuda: PretendedCuda) -> None:
+    case = VARIANTS["a2c soap"]
+
+    def snapshot_on(device: torch.device) -> torch.Tensor:
+        agent = agent_of(case, device)
+        agent.optimizer.delay_steps(True)
+        list(learn(agent, case[2], device, UPDATES))
+        snapshot = torch.empty(agent.flat.numel)
+        TrainingStateAdapter(TrainingState(agent)).copy_parameters(snapshot)
+        assert not torch.equal(snapshot, agent.flat.parameters.cpu())
+        return snapshot
+
+    expected = snapshot_on(CPU)
+    with cuda:
+        torch.testing.assert_close(snapshot_on(CUDA), expected, rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.parametrize("name", ["a2c", "ppo", "dqn"])
