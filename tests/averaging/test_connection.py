@@ -18,6 +18,7 @@ from tests.waiting import LIMIT_S
 from zpala.averaging.connection import GossipConnection
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.errors import Interrupted
+from zpala.gossip.events import ClusterView
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import BatchRoundStatus, ProcessProgress
 from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
@@ -143,6 +144,18 @@ def test_extra_state_reaches_a_peer_even_if_it_is_larger_than_the_parameters(poo
     ]
     list(pool.map(lambda node: node.run(nodes), nodes))
     assert nodes[1].model.extra_state == extra_state[0]
+
+
+def test_the_view_before_a_leave_has_the_episodes_of_a_neighbour_that_was_still_stopping() -> None:
+    training = ClusterView(live=1, neighbours_live=1, return_count=30)
+    stopping = ClusterView(live=1, neighbours_live=0, return_count=10)
+    left = ClusterView(live=0, neighbours_live=0, return_count=10)
+
+    def learn(node: Node, port: GossipConnection) -> None:
+        for view in (training, stopping, left):
+            port._handle_event(view)
+
+    assert Node(0, host_list(1), GossipSettings(), learn).run().view_before_leave is training
 
 
 def test_a_long_update_averages_within(pool: ThreadPoolExecutor) -> None:

@@ -346,7 +346,8 @@ class GossipConnection:
             case events.LoadPeerState() if not self._finished:
                 self._buffers.peer_state = event
             case events.ClusterView():
-                peer_has_left = event.live < self.view.live
+                # A stopping neighbour may still be live, but its episodes no longer count.
+                peer_has_left = event.live < self.view.live or event.neighbours_live < self.view.neighbours_live
                 if peer_has_left and self.view.return_count and self.view_before_leave is None:
                     self.view_before_leave = self.view
                     self._updates_since_leave = 0
