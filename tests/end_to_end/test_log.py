@@ -120,7 +120,7 @@ def test_a_slow_learner_keeps_simulating_and_a_node_without_its_directory_gets_n
     seeds = list(dict.fromkeys(seed for seed, _, _ in made))
     counts = [sum(step[0] == seed for step in made[:1400]) for seed in seeds]
     assert len(counts) == 2
-    assert min(counts) >= 0.75 * max(counts)  # A node that waited for its learner would make at most half as many.
+    assert min(counts) >= 0.9 * max(counts)
     assert "copies n0's state" in slow.text
     assert load_checkpoint(folder / "run/nodes/n1").state["optimizer_steps"] > 1200
 
