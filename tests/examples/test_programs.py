@@ -74,7 +74,7 @@ def test_average_consensus_finds_the_mean(processes: Processes) -> None:
     assert done.end() == 0, done.text
     found = re.findall(r"distance from the mean (\S+) at the start, (\S+) at the end", done.text)
     assert len(found) == 3
-    assert all(float(before) > 0.1 and float(after) < 1e-5 for before, after in found)
+    assert all(float(before) > 0.1 and float(after) < 1e-5 for before, after in found), done.text
 
 
 @pytest.mark.slow
