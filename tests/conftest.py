@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import os
 import signal
 import threading
@@ -115,6 +116,12 @@ def _no_thread_left() -> Iterator[None]:
 def _ports_are_released() -> Iterator[None]:
     with RESERVATIONS:
         yield
+
+
+@pytest.fixture
+def _no_model_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A thread that loses the CPU for a moment misses many tiny updates, and would copy a peer instead of averaging."""
+    monkeypatch.setattr("zpala.gossip.plausibility.BEHIND_UPDATES_MIN", math.inf)
 
 
 @pytest.fixture

@@ -117,6 +117,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
         yield executor
 
 
+@pytest.mark.usefixtures("_no_model_is_behind")
 def test_three_nodes_average_while_they_learn(pool: ThreadPoolExecutor) -> None:
     """All nodes end with the same vector: node 0's start plus the mean of all drifts."""
     hosts = host_list(3)

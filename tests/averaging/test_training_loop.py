@@ -59,6 +59,7 @@ def test_processes_learn_what_only_others_have_seen(tmp_path: Path) -> None:
     half, joined = threading.Event(), threading.Event()
     loaded = torch.full((1, 2), 0.5)
     limited_ranks: set[int] = set()
+    finished_ranks: set[int] = set()
     deadline = time.monotonic() + LIMIT_S
 
     def train(rank: int) -> tuple[Model, int]:
@@ -100,8 +101,10 @@ def test_processes_learn_what_only_others_have_seen(tmp_path: Path) -> None:
                 learn(0.02)
                 if step == STEPS // 2:
                     half.set()
-            while not joined.wait(0.01):  # A process hands out its state only in a step.
-                assert time.monotonic() < deadline, "process 2 has not joined"
+            finished_ranks.add(rank)
+            # A process hands out its state only in a step, and needs all the steps of the other one.
+            while not joined.wait(0.01) or len(finished_ranks) < 2:
+                assert time.monotonic() < deadline, "process 2 has not joined, or the other one has not finished"
                 learn(0.02)
             return model, int(optimizer.state[model.linear.weight]["step"])
 

@@ -30,6 +30,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from multiprocessing.connection import Connection, wait
+from multiprocessing.synchronize import Barrier
 from pathlib import Path
 from typing import Any
 
@@ -194,7 +195,14 @@ class Lines(io.TextIOBase):
 
 
 def run_example(
-    pipe: Connection, task: Task, kind: str, fault: str, rank: int, ports: Sequence[int], hosts: str
+    pipe: Connection,
+    task: Task,
+    kind: str,
+    fault: str,
+    rank: int,
+    ports: Sequence[int],
+    hosts: str,
+    barrier: Barrier | None,
 ) -> None:
     """Runs the example in this process, with ``AllReduce`` or ``zpala.Gossip``. Both get the same fault."""
     torch.set_num_threads(1)
@@ -214,6 +222,8 @@ def run_example(
         def step(self) -> None:
             super().step()
             self._disturb()
+            if barrier is not None:
+                barrier.wait()
 
     zpala.__dict__["Gossip"] = Disturbed if kind == "zpala" else partial(Disturbed, rank, len(ports), ports[0])
     sys.argv = [task.program, "--peers", hosts, *task.arguments]
@@ -230,15 +240,17 @@ def run_example(
 # ----------------------------------------------------------------------------------------------------------------------
 
 
-def run(task: Task, kind: str, fault: str, size: int, limit_s: float) -> list[Outcome]:
+def run(task: Task, kind: str, fault: str, size: int, limit_s: float, *, in_lock_step: bool = False) -> list[Outcome]:
     """Runs ``size`` processes, the last one with ``fault``, and collects their output.
 
     The run ends when the undisturbed processes have ended, or ``limit_s`` seconds after the first process began.
+    With ``in_lock_step``, the processes wait for each other after every step, so that none ends long before another.
     """
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(PRELOADED)
     outcomes = [Outcome() for _ in range(size)]
     ports = free_ports(size)
+    barrier = context.Barrier(size, timeout=limit_s) if in_lock_step else None
     with tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder:
         hosts = Path(folder, "hosts.txt")
         hosts.write_text("".join(f"127.0.0.1:{port}\n" for port in ports), encoding="utf-8")
@@ -246,7 +258,7 @@ def run(task: Task, kind: str, fault: str, size: int, limit_s: float) -> list[Ou
         for rank in range(size):
             receiver, sender = context.Pipe(duplex=False)
             own_fault = fault if rank == size - 1 else "none"
-            arguments = (sender, task, kind, own_fault, rank, ports, str(hosts))
+            arguments = (sender, task, kind, own_fault, rank, ports, str(hosts), barrier)
             processes.append(context.Process(target=run_example, args=arguments, daemon=True))
             processes[-1].start()
             sender.close()

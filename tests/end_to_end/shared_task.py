@@ -145,10 +145,13 @@ class WitnessedValve(Witnessed):
 
 
 class SlowOnRequest(zpala.DQN):
-    """Needs as many further seconds for an optimiser step as the variable LEARNING_S says."""
+    """Needs LEARNING_S further seconds for an optimiser step, and then appends the time to the file "slow_steps"."""
 
     def learn(self, batch: zpala.Transitions, learning_rate: float, progress: float) -> zpala.Statistics:
-        time.sleep(float(os.environ.get("LEARNING_S", "0")))
+        if seconds := float(os.environ.get("LEARNING_S", "0")):
+            time.sleep(seconds)
+            with open("slow_steps", "a") as file:
+                file.write(f"{time.monotonic()}\n")
         return super().learn(batch, learning_rate, progress)
 
 

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import shutil
+
 import numpy as np
 import pytest
 
 from tests.end_to_end.processes import Processes
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
+
+# A node of A2C writes no checkpoint if its peer spends the budget before its first update.
+BOTH_UPDATE = "--callback", "tests.end_to_end.start_barrier:AllUpdate('barrier', 2)"
 
 
 @pytest.mark.slow
@@ -21,8 +26,9 @@ def test_one_node_has_the_weights_and_all_keep_what_is_frozen(processes: Process
     assert first.end() == ExitCode.FINISHED
     old = load_checkpoint(processes.folder / "old/nodes/n0").model
     hosts = processes.hosts(2)
-    options = *normalised, "--freeze", "trunk,inputs", "--set", "algorithm.lr=1e-5"
+    options = *normalised, "--freeze", "trunk,inputs", "--set", "algorithm.lr=1e-5", *BOTH_UPDATE
     for budget, resume in ((1000, "never"), (3000, "auto")):
+        shutil.rmtree(processes.folder / "barrier", ignore_errors=True)
         nodes = [
             processes.node(hosts, "--name", name, *options, *more, "--total-env-steps", budget, "--resume", resume)
             for name, more in (("n0", ()), ("n1", ("--init-from", "old/nodes")))
@@ -44,6 +50,8 @@ def test_a_new_run_continues_an_earlier_checkpoint(processes: Processes, algorit
 
     def train(run: str, budget: int, *options: object, second: tuple[object, ...] = ()) -> None:
         common = "--algorithm", algorithm, "--num-steps", 32, "--run-dir", run, "--total-env-steps", budget, *options
+        common += BOTH_UPDATE if algorithm == "a2c" else ()
+        shutil.rmtree(processes.folder / "barrier", ignore_errors=True)
         nodes = [
             processes.node(hosts, "--name", "n0", *common),
             processes.node(hosts, "--name", "n1", *common, *second),

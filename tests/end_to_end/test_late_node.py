@@ -77,7 +77,7 @@ def test_a_resumed_node_that_misses_the_end_keeps_its_old_checkpoint(processes: 
 
     (processes.folder / "lossy").touch()
     early = processes.node(hosts, "--name", "n0", "--set", "gossip.start_timeout_s=0.5", *options, budget)
-    early.wait_for("starting run")
+    early.wait_for(r"^\[n0\].*env_steps")  # Before it trains, a peer with a newer checkpoint could take the lead.
     early.send(signal.SIGSTOP)  # It must not spend the budget while the other process starts.
     late = processes.node(hosts, "--name", "n1", *options, budget)
     late.wait_for("waiting for the other nodes")

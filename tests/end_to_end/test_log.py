@@ -14,6 +14,7 @@ import zpala
 from tests.end_to_end.processes import ZPALA, Process, Processes
 from tests.waiting import wait_until
 from zpala.errors import ExitCode
+from zpala.rl.seeding import environment_seeds
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
 
@@ -110,17 +111,22 @@ def test_a_slow_learner_keeps_simulating_and_a_node_without_its_directory_gets_n
         "algorithm.learning_starts=50",
         "--set",
         "run.log_interval_s=1",
+        "--seed",
+        1,
     )
+    slow_seed = environment_seeds(1, 1, 1, 0)[0] % 2**24
+    (folder / "slow_steps").touch()
+
+    def steps_since_learning() -> int:
+        """Returns the simulated steps of the slow node since its last optimiser step, or 0 before its first."""
+        times = (folder / "slow_steps").read_text().split("\n")[:-1]
+        return sum(seed == slow_seed and at > float(times[-1]) for seed, _, at in ledger(folder)) if times else 0
+
     fast = processes.node(hosts, "--name", "n0", *arguments)
     slow_command = ("env", "LEARNING_S=0.04", *ZPALA)
     slow = processes.node(hosts, "--name", "n1", *arguments, command=slow_command)
-    end_after(slow, folder, 1400, signal.SIGTERM)
-
-    made = ledger(folder)
-    seeds = list(dict.fromkeys(seed for seed, _, _ in made))
-    counts = [sum(step[0] == seed for step in made[:1400]) for seed in seeds]
-    assert len(counts) == 2
-    assert min(counts) >= 0.9 * max(counts)
+    wait_until(lambda: steps_since_learning() >= 200)
+    end_after(slow, folder, 1400 - len(ledger(folder)), signal.SIGTERM)
     assert "copies n0's state" in slow.text
     assert load_checkpoint(folder / "run/nodes/n1").state["optimizer_steps"] > 1200
 

@@ -99,7 +99,7 @@ class Machine:
         options += ("--include-log-monitor", "false")
         # All processes of a worker are in a namespace, and end with its first one.
         own_processes = () if head is None else ("unshare", "--pid", "--mount-proc", "--fork", "--kill-child")
-        script = 'unset CUDA_VISIBLE_DEVICES; "$@" || exit; sleep infinity & wait'
+        script = 'unset CUDA_VISIBLE_DEVICES; "$@" || exit; echo "ray start has ended"; sleep infinity & wait'
         self._command = (*own_processes, "sh", "-c", script, "sh", *RAY, "start", *options)
         self._ray = self.start(*self._command)
 
@@ -114,7 +114,7 @@ class Machine:
             self._ray = self.start(*self._command)
         self._ray.read_on()
         assert self._ray.running(), self._ray.text
-        return "Ray runtime started" in self._ray.text
+        return "ray start has ended" in self._ray.text
 
     def start(self, *command: object) -> Process:
         """Starts ``command`` in the folder ``work`` of this machine's disk."""

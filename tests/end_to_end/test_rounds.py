@@ -43,6 +43,9 @@ def test_four_nodes_make_the_update_that_one_makes_from_their_batch(
     run_file.write_text(
         f"[environment]\nid = '{TASK}:{env}'\nnum_envs = {NUM_ENVS}\n[network]\nlstm_size = {lstm_size}\n"
         f"[algorithm]\nname = '{TASK}:Saving'\nfolder = '{tmp_path}'\nnum_steps = {NUM_STEPS}\nepochs = 2\n"
+        # A node that is late, suspected or counted as slow would be left out of the batch.
+        "[gossip]\ndead_s = 100.0\nexchange_timeout_s = 100.0\n"
+        f"[run]\ncallbacks = [\"tests.end_to_end.start_barrier:AllStart('{tmp_path}/barrier', 4)\"]\n"
     )
     batch = NUM_ENVS * NUM_STEPS * agents
     run = zpala.train(run_file, nodes=4, total_env_steps=UPDATES * batch, run_dir=tmp_path / "run")
@@ -265,10 +268,13 @@ def test_every_node_of_dqn_stores_all_transitions_and_makes_the_optimiser_steps_
         simulators, counts = np.unique(signatures[:, 0], return_counts=True)
         assert set(simulators) == {BLOCK * rank + index for rank in range(3) for index in range(NUM_ENVS)}
         assert signatures[:, 1].tolist() == [step for count in counts for step in range(count)], "a step is missing"
-        # A node whose peer finishes first copies the last round of 48 steps, instead of learning from it.
-        assert 480 <= sample["learned"] <= sample["stored"]
+        assert sample["learned"] <= sample["stored"]
         assert sample["steps"] == pytest.approx(sample["learned"] / 4, abs=2)
         assert counts[0] < counts[1:].min() / 2, "the first simulator was not the slow one"
+    # A node whose peer finishes first copies the last rounds, instead of learning from them and saving a sample.
+    assert max(sample["learned"] for sample in samples) >= 480
+    for folder in (tmp_path / "run/nodes").iterdir():
+        assert load_checkpoint(folder).state["marks"]["learned"] >= 480
 
 
 def test_the_log_says_if_simulators_wait_for_the_optimiser_steps_of_dqn(tmp_path: Path) -> None:

@@ -82,7 +82,8 @@ def test_agents_with_different_tokens_do_not_train(processes: Processes, tmp_pat
 
 def test_one_machine_needs_no_token(processes: Processes, tmp_path: Path) -> None:
     options = ("--nproc-per-node", 2, "--master-port", free_ports(1)[0])
-    agent = processes(*options, *NODE, "--total-env-steps", 2000, command=TORCHRUN)
+    barrier = "--callback", "tests.end_to_end.start_barrier:AllUpdate('barrier', 2)"
+    agent = processes(*options, *NODE, *barrier, "--total-env-steps", 2000, command=TORCHRUN)
     assert agent.end() == 0, agent.text
     assert spread([tmp_path / "runs/latest/nodes" / name for name in ("n0", "n1")]) <= 0.01
     assert (tmp_path / "runs/latest/hosts.txt").read_text().count(" 127.0.0.1:") == 2

@@ -136,7 +136,7 @@ def test_a_script_trains_and_shows_the_agent(processes: Processes) -> None:
 )
 def test_a_training_loop_of_ones_own_learns_with_a_peer(task: Task) -> None:
     assert command_in(task.program, f"python examples/{task.program}") == ["--peers", "hosts.txt"]
-    for outcome in run(task, "zpala", "none", 2, LIMIT_S):
+    for outcome in run(task, "zpala", "none", 2, LIMIT_S, in_lock_step=True):
         assert not outcome.error
         assert outcome.learned_at(task), outcome.points
         assert outcome.exchanges > 0

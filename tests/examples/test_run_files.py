@@ -19,13 +19,15 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "nodes", "options"),
     [
-        ("cartpole", 2, ["--total-env-steps", "6000", "--set", "run.log_interval_s=0.5"]),
+        # These are 30 updates. After more, a node that has stalled could count as outdated, and miss the final average.
+        ("cartpole", 2, ["--total-env-steps", "3840", "--set", "run.log_interval_s=0.5"]),
         ("pong", 1, ["--total-env-steps", "160", "--num-envs", "2"]),
         ("breakout", 2, ["--total-env-steps", "160", "--num-envs", "2"]),
     ],
 )
 def test_a_run_file_runs_and_is_evaluated(tmp_path: Path, name: str, nodes: int, options: list[str]) -> None:
     run = tmp_path / name
+    options = [*options, "--callback", f"tests.end_to_end.start_barrier:AllUpdate('{tmp_path}/barrier', {nodes})"]
     shown = stdout_of(
         "launch", f"examples/{name}.toml", "-n", nodes, "--run-dir", run, "--device", "cpu", *options, cwd=ROOT
     )

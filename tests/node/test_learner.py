@@ -37,6 +37,8 @@ from zpala.system.threads import ThreadErrorCollector
 from zpala.transport.rank_claim import claim_rank
 from zpala.transport.topology_files import load_topology
 
+pytestmark = pytest.mark.usefixtures("_no_model_is_behind")
+
 SMALL: dict[str, object] = {
     "algorithm.name": "tests.node.recording:Recorder",
     "environment.id": "tests.rl.scripted:GuessEnv",
