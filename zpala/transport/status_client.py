@@ -28,6 +28,7 @@ CONNECT_S = 2.0
 ANSWER_S = 3.0
 REFUSALS = 2  # A node that ends breaks off one handshake; one with another token or key breaks off all.
 ZMTP_SIGNATURE = b"\xff"  # ZeroMQ sends this byte first on every connection that it accepts.
+NOT_RUNNING_ADVICE = "read the node's log.txt if it has ended, or start it"
 
 
 class NoReplyReason(StrEnum):
@@ -198,7 +199,7 @@ def _probe(host: Host, address: str, wait_s: float, *, lingers: bool = False) ->
                 with suppress(OSError), connection.makefile("rb") as stream:
                     stream.read(64)  # ZeroMQ sends its whole greeting of 64 bytes only after it has received one.
     except ConnectionRefusedError:
-        advice = f"no program listens on port {host.port}; start the node, then read its log.txt"
+        advice = f"no program listens on port {host.port}; {NOT_RUNNING_ADVICE}"
         return StatusReply(problem=NoReplyReason.PORT_CLOSED, advice=advice)
     except ConnectionResetError:
         first_byte = b""
@@ -210,11 +211,8 @@ def _probe(host: Host, address: str, wait_s: float, *, lingers: bool = False) ->
     if first_byte:
         advice = f"the program on port {host.port} doesn't speak ZeroMQ; check the port in hosts.txt"
         return StatusReply(problem=NoReplyReason.OTHER_PROGRAM, advice=advice)
-    advice = (
-        f"port {host.port} hangs up without an answer, as a port forwarder does if it reaches no node; "
-        "start the node, then read its log.txt"
-    )
-    return StatusReply(problem=NoReplyReason.PORT_CLOSED, advice=advice)
+    evidence = f"port {host.port} hangs up without an answer, as a port forwarder does if it reaches no node"
+    return StatusReply(problem=NoReplyReason.PORT_CLOSED, advice=f"{evidence}; {NOT_RUNNING_ADVICE}")
 
 
 def _first_byte(connection: socket.socket, wait_s: float) -> bytes | None:
