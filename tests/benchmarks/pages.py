@@ -47,6 +47,7 @@ def tables() -> dict[str, dict[str, str]]:
             "atari": papers.published_table(data("papers")),
             "games": papers.games_table(data("papers")),
             "speed-up": scaling.table(data("scaling")),
+            "rule": scaling.rule_table(data("scaling-minatar")),
             "scaling": papers.scaling_table(data("papers")),
             "speed": atari_speed.table(data("atari-speed")),
             "lock": lock_and_averaging.table(data("lock-and-averaging")),

@@ -296,6 +296,21 @@ def table(results: Sequence[Result]) -> str:
     return markdown_table([*headings, "final return", "times fewer env_steps", "times less time"], rows)
 
 
+def rule_table(results: Sequence[Result]) -> str:
+    """Returns a row for each learner and number of nodes on MinAtar, with and without the rule."""
+    rows = []
+    for learner, nodes in sorted({(run["learner"], run["nodes"]) for run in longest_runs(results, game="MinAtar")}):
+        returns, speeds = [], []
+        for has_rule in (True, False):
+            runs = longest_runs(results, game="MinAtar", learner=learner, nodes=nodes, has_rule=has_rule)
+            speed = speed_of(results, runs[0]["name"]) if runs else None
+            returns.append(number(statistics.median(run["after_final_averaging"][0] for run in runs)) if runs else "")
+            speeds.append(number(speed) if speed else "")
+        rows.append([learner, nodes, *returns, *speeds])
+    headings = ["final return: with the rule", "without", "env_steps/s per node: with the rule", "without"]
+    return markdown_table(["algorithm", "nodes", *headings], rows)
+
+
 def atari_5(results: Sequence[Result]) -> float | None:
     """Returns the Atari-5 score in percent, if all five games have runs."""
     returns = {
@@ -351,7 +366,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     chosen = [replace(arms[name], **changes) for name in options.only or arms]
     measure(chosen, options.seeds, options.data, options.runs, options.episodes)
     results = read_results(options.data)
-    print(table(results))
+    print(rule_table(results) if options.task == "minatar" else table(results))
     if (score := atari_5(results)) is not None:
         print(f"Atari-5: {score:.1f}")
     draw(results, options.data.with_suffix(".png"))
