@@ -11,6 +11,9 @@ needs Linux with ``unshare`` and ``tc``, and an idle machine. Then all nodes tra
 update than the pair had, or than the protocol's simulator gives them. The first node's checkpoints play new episodes
 with sampled actions. The estimated time is the env_steps per node, divided by the speed of a node of the pair.
 
+A machine's speed varies from minute to minute. So all arms of a game are timed in turn, in three rounds, and the
+medians count.
+
 Results are appended to the data file, and those that it has are not repeated. An interrupted run begins anew.
 """
 
@@ -43,8 +46,9 @@ CALLBACK = Path(__file__).with_name("scaling_callback.py")
 NUM_ENVS = 16
 NUM_STEPS = 5
 BASELINE_ENV_STEPS = 600_000
-WARM_UP_UPDATES = 50
-TIMED_UPDATES = 400
+WARM_UP_UPDATES = 20
+TIMED_ENV_STEPS = 6000  # of each node
+TIMING_ROUNDS = 3
 SIMULATED_UPDATES = 200
 IDLE_CPU_SHARE = 0.85  # A timed node that got less of its core has shared it, so its speed doesn't count.
 # On crowded cores, short timeouts would declare healthy nodes dead.
@@ -138,7 +142,7 @@ def growth(rows: Sequence[Row], counter: str) -> float:
 def time_pair(arm: Arm) -> Result:
     """Returns the speed and the exchanges of a node, in a run of two with the arm's settings, or alone in its arm."""
     nodes = min(arm.nodes, 2)
-    env_steps = nodes * (WARM_UP_UPDATES + TIMED_UPDATES) * arm.own_envs * NUM_STEPS
+    env_steps = nodes * (WARM_UP_UPDATES * arm.own_envs * NUM_STEPS + TIMED_ENV_STEPS)
     exchanges = growing_batch.exchanges_per_update(arm.nodes) if arm.has_rule else None
     # The two models of an exchange travel one after the other, so one queue for both directions costs no time.
     link = f"ip link set lo up && tc qdisc add dev lo root tbf rate {arm.link_mbit}mbit burst 70kb latency 1s"
@@ -220,11 +224,13 @@ def train(arm: Arm, seed: int, timing: Result, folder: Path, episodes: int) -> R
     }
 
 
+def time_in_rounds(arms: Sequence[Arm], data: Path) -> None:
+    for arm in list(arms) * TIMING_ROUNDS:
+        append_result(data, {"kind": "timing", "name": arm.name, "commit": source_commit(), **time_pair(arm)})
+
+
 def measure(arms: Sequence[Arm], seeds: Sequence[int], data: Path, folder: Path, episodes: int) -> None:
-    """Appends the timings and then the runs that ``data`` lacks. A timing on a busy machine is repeated."""
-    for arm in arms:
-        if speed_of(read_results(data), arm.name) is None:
-            append_result(data, {"kind": "timing", "name": arm.name, "commit": source_commit(), **time_pair(arm)})
+    """Appends the runs that ``data`` lacks. It must have the arms' timings."""
     for seed, arm in product(seeds, arms):
         stored = read_results(data)
         if not select(stored, kind="run", name=arm.name, env_steps=arm.env_steps, seed=seed):
@@ -237,9 +243,10 @@ def measure(arms: Sequence[Arm], seeds: Sequence[int], data: Path, folder: Path,
 
 
 def speed_of(results: Sequence[Result], name: str) -> float | None:
-    """Returns the env_steps per second of one node of the arm ``name``, if it was timed on an idle machine."""
-    timings = [row for row in select(results, kind="timing", name=name) if row["cpu_share"] >= IDLE_CPU_SHARE]
-    return timings[-1]["env_steps_per_s"] if timings else None
+    """Returns the median env_steps per second of a node of the arm ``name``, in its last rounds on an idle machine."""
+    timings = select(results, kind="timing", name=name)[-TIMING_ROUNDS:]
+    speeds = [row["env_steps_per_s"] for row in timings if row["cpu_share"] >= IDLE_CPU_SHARE]
+    return statistics.median(speeds) if speeds else None
 
 
 def longest_runs(results: Sequence[Result], **fields: object) -> list[Result]:
@@ -352,7 +359,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("task", choices=TASKS)
     parser.add_argument("--only", nargs="+", metavar="ARM", help="run only these arms, such as Breakout-16")
-    parser.add_argument("--seeds", type=int, nargs="*", default=[1001, 1002], help="without any, it only times")
+    parser.add_argument("--seeds", type=int, nargs="*", default=[1001, 1002], help="without any, it times anew")
     parser.add_argument("--env-steps", type=int, help="end each run after N env_steps of all nodes, with its schedule")
     parser.add_argument("--checkpoints", type=int, help="number of evaluated checkpoints of each run")
     parser.add_argument("--episodes", type=int, default=30, help="new episodes that each checkpoint plays")
@@ -364,6 +371,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error(f"--only {unknown.pop()}: the arms of {options.task} are {', '.join(arms)}")
     changes = {name: value for name in ("env_steps", "checkpoints") if (value := getattr(options, name))}
     chosen = [replace(arms[name], **changes) for name in options.only or arms]
+    stored = read_results(options.data)
+    for game in dict.fromkeys(arm.game for arm in chosen if not options.seeds or speed_of(stored, arm.name) is None):
+        time_in_rounds([arm for arm in arms.values() if arm.game == game], options.data)
     measure(chosen, options.seeds, options.data, options.runs, options.episodes)
     results = read_results(options.data)
     print(rule_table(results) if options.task == "minatar" else table(results))

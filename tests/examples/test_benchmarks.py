@@ -134,7 +134,7 @@ def test_a_run_of_the_scaling_benchmark_evaluates_its_checkpoints(
     assert [env_steps for env_steps, _, _ in run["curve"]] == pytest.approx([2048, 4096], abs=256)
 
 
-def test_the_speed_up_counts_only_timings_on_an_idle_machine() -> None:
+def test_the_speed_up_counts_only_the_last_timings_on_an_idle_machine() -> None:
     run: Result = {"kind": "run", "game": "G", "learner": "a2c", "env_steps": 600}
     one = run | {"name": "G-1", "nodes": 1, "curve": [[300, 10.0, 0.0], [600, 30.0, 0.0]]}
     many = run | {"name": "G-16", "nodes": 16, "curve": [[40, 20.0, 0.0], [60, 40.0, 0.0]]}
@@ -143,7 +143,19 @@ def test_the_speed_up_counts_only_timings_on_an_idle_machine() -> None:
     assert scaling.speed_ups(results, [many]) == ["12.0", ""]
     results.append(timing | {"name": "G-16", "env_steps_per_s": 50.0})
     assert scaling.speed_ups(results, [many]) == ["12.0", "6.0"]
+    results += [timing | {"name": "G-16", "env_steps_per_s": speed} for speed in (25.0, 90.0, 20.0)]
+    assert scaling.speed_ups(results, [many]) == ["12.0", "3.0"]
     assert scaling.speed_ups(results, [many | {"curve": many["curve"][:1]}]) == ["not reached", ""]
+
+
+def test_the_runs_with_and_without_the_scaling_rule_share_a_row() -> None:
+    run: Result = {"kind": "run", "game": "MinAtar", "learner": "a2c", "nodes": 4, "env_steps": 600}
+    results = [
+        run | {"name": "without", "has_rule": False, "after_final_averaging": [11.5, 1.0]},
+        run | {"name": "with", "has_rule": True, "after_final_averaging": [22.5, 1.0]},
+        {"kind": "timing", "name": "without", "env_steps_per_s": 300.0, "cpu_share": 1.0},
+    ]
+    assert scaling.rule_table(results).splitlines()[-1] == "| a2c | 4 | 22.5 | 11.5 |  | 300 |"
 
 
 def test_the_tables_of_the_results_are_those_of_their_data() -> None:
