@@ -78,6 +78,22 @@ def test_an_exchange_takes_four_messages_and_both_end_in_the_middle() -> None:
         np.testing.assert_allclose(node.learner.vector, expected, rtol=1e-6)
 
 
+def test_only_the_cpu_time_of_exchanges_delays_the_next_offer() -> None:
+    cluster = pair(settings=GossipSettings(max_share=0.05))
+    protocol = cluster.nodes[0].protocol
+    protocol.on_cost(0.0, cluster.now)  # This is the turn in which the first exchange has ended.
+    protocol.on_cost(1.0, cluster.now)
+    trigger(cluster)
+    cluster.run(0.1)
+    assert cluster.network.sent["ExchangeOffer"] == 1
+    protocol.on_cost(0.25, cluster.now)  # The share allows that in 5 s, of which the token bucket has saved 1 s.
+    trigger(cluster)
+    cluster.run(3.9)
+    assert cluster.network.sent["ExchangeOffer"] == 1
+    cluster.run(0.2)
+    assert cluster.network.sent["ExchangeOffer"] == 2
+
+
 def test_progress_made_during_an_exchange_is_kept() -> None:
     cluster = pair(latency_s=(0.05, 0.1))
     for _ in range(6):

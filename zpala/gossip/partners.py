@@ -40,7 +40,7 @@ class OfferPacing(ABC):
         self.not_before = -math.inf  # the end of the back-off
 
     def cost(self, seconds: float, now: float) -> None:  # noqa: B027 - optional
-        """Records that the proxy thread has used ``seconds`` of CPU time."""
+        """Records that exchanges have used ``seconds`` of the proxy thread's CPU time."""
 
     def updated(self, updates: int, live_nodes: int) -> None:  # noqa: B027 - optional
         """Records that the learner has made ``updates`` further updates."""
@@ -57,7 +57,7 @@ class OfferPacing(ABC):
 
 
 class OfferRateLimit(OfferPacing):
-    """Allows one offer for each new snapshot, while the proxy thread uses less than ``max_share`` of a CPU core."""
+    """Allows one offer for each new snapshot, while exchanges use less than ``max_share`` of a CPU core."""
 
     def __init__(self, max_share: float) -> None:
         super().__init__()
@@ -110,7 +110,17 @@ class PartnerSelector:
         self._startup = startup
         self._plausibility = plausibility
         self._logged_slow: set[int] = set()
+        self._has_exchange_ended = False  # since the last call of ``cost``
         exchanges.ended = self._on_ended
+
+    def cost(self, seconds: float, now: float) -> None:
+        """Counts the CPU time of the proxy thread's last turn against the pacing, if an exchange was open during it.
+
+        Fewer offers wouldn't reduce the cost of snapshots and timers, which could use up the limit for ever.
+        """
+        if self._has_exchange_ended or self._exchanges.current is not None:
+            self.pacing.cost(seconds, now)
+        self._has_exchange_ended = False
 
     def offer(self, now: float) -> None:
         """Offers a parameter exchange to a random peer. If it is too early, sets the retry time ``due_at``."""
@@ -199,6 +209,7 @@ class PartnerSelector:
         member = exchange.peer
         reason = exchange.reason
         started_here = exchange.xid.rank == node.rank
+        self._has_exchange_ended = True
         self._record_duration(exchange, now)
         member.is_blocked = self._is_blocked(exchange, now)
         if exchange.added:

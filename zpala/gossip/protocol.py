@@ -503,8 +503,8 @@ class Protocol:
         return self._advance(now)
 
     def on_cost(self, seconds: float, now: float) -> list[Action]:
-        """Counts the proxy thread's CPU time against ``gossip.max_share``, which limits how often it averages."""
-        self._partners.pacing.cost(seconds, now)
+        """Records the CPU time of the proxy thread's last turn. ``gossip.max_share`` limits that of exchanges."""
+        self._partners.cost(seconds, now)
         return []
 
     def on_denied(self, now: float) -> list[Action]:
