@@ -1,7 +1,7 @@
 """Measures what the lock and the averaging contribute, if a quarter of the nodes is four times slower.
 
     taskset -c 0 python -m tests.benchmarks.lock_and_averaging --seeds 1 2 3 4 5
-    taskset -c 0 python -m tests.benchmarks.lock_and_averaging --nodes 16 --env-steps 332800 --seeds 1 2 3
+    taskset -c 0 python -m tests.benchmarks.lock_and_averaging --nodes 16 --env-steps 166400 --episodes 25 --seeds 1 2 3
 
 Real nodes learn MinAtar's Space Invaders with A2C (pip install minatar). The lock is ``gossip.max_staleness``.
 Every node's last model then plays new episodes. Runs are appended to the data file, and those that it has already are
@@ -15,13 +15,14 @@ import os
 import signal
 import time
 from collections.abc import Sequence
+from itertools import product
 from pathlib import Path
 
 import numpy as np
 
 import zpala
 from tests.benchmarks.nodes import LocalNodes, Row
-from tests.benchmarks.results import Result, append_result, markdown_table, read_results, source_commit
+from tests.benchmarks.results import Result, append_result, markdown_table, read_results, select, source_commit
 from zpala.errors import ExitCode
 
 HERE = Path(__file__).resolve().parent
@@ -116,20 +117,23 @@ def train(arm: str, count: int, seed: int, env_steps: int, episodes: int) -> Res
 def table(results: Sequence[Result]) -> str:
     """Returns a Markdown table with the means of the seeds. Returns also have their standard errors."""
     rows = []
-    for arm in ARMS:
-        runs = [result["nodes"] for result in results if result["arm"] == arm]
+    for count, arm in product(sorted({len(result["nodes"]) for result in results}), ARMS):
+        runs = [result["nodes"] for result in select(results, arm=arm) if len(result["nodes"]) == count]
         # Each array has the shape [seeds, nodes].
         values = {name: np.array([[node[name] for node in nodes] for nodes in runs]) for name in runs[0][0]}
-        slow = len(runs[0]) // GROUP
+        slow = count // GROUP
         fast_returns = values["return"][:, :-slow].mean(axis=1)
         cells = (
+            count,
             arm,
+            len(runs),
             mean_and_error(fast_returns.tolist()),
             mean_and_error(values["return"][:, -slow:].mean(axis=1).tolist()),
             f"{100 * values['distance'].mean():.2f} %",
         )
         rows.append(cells)
-    return markdown_table(["", "evaluation return, fast nodes", "slow node", "distance from the average model"], rows)
+    headings = ["nodes", "arm", "seeds", "evaluation return: fast nodes", "slow nodes"]
+    return markdown_table([*headings, "distance from the average model"], rows)
 
 
 def mean_and_error(values: Sequence[float]) -> str:
