@@ -28,6 +28,7 @@ import tempfile
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from itertools import pairwise, product
+from operator import itemgetter
 from pathlib import Path
 
 import zpala
@@ -229,12 +230,21 @@ def time_in_rounds(arms: Sequence[Arm], data: Path) -> None:
         append_result(data, {"kind": "timing", "name": arm.name, "commit": source_commit(), **time_pair(arm)})
 
 
+def median_timing(results: Sequence[Result], name: str) -> Result | None:
+    """Returns the timing with the median speed, of those last rounds of the arm ``name`` that had an idle machine."""
+    timings = select(results, kind="timing", name=name)[-TIMING_ROUNDS:]
+    idle = sorted((row for row in timings if row["cpu_share"] >= IDLE_CPU_SHARE), key=itemgetter("env_steps_per_s"))
+    return idle[(len(idle) - 1) // 2] if idle else None
+
+
 def measure(arms: Sequence[Arm], seeds: Sequence[int], data: Path, folder: Path, episodes: int) -> None:
     """Appends the runs that ``data`` lacks. It must have the arms' timings."""
     for seed, arm in product(seeds, arms):
         stored = read_results(data)
         if not select(stored, kind="run", name=arm.name, env_steps=arm.env_steps, seed=seed):
-            timing = select(stored, kind="timing", name=arm.name)[-1]
+            timing = median_timing(stored, arm.name)
+            if timing is None:
+                raise SystemExit(f"{arm.name} was timed beside another load. Repeat the command on an idle machine.")
             run = {"kind": "run", "name": arm.name, "commit": source_commit(), **asdict(arm)}
             append_result(data, run | train(arm, seed, timing, folder, episodes))
 
@@ -243,10 +253,8 @@ def measure(arms: Sequence[Arm], seeds: Sequence[int], data: Path, folder: Path,
 
 
 def speed_of(results: Sequence[Result], name: str) -> float | None:
-    """Returns the median env_steps per second of a node of the arm ``name``, in its last rounds on an idle machine."""
-    timings = select(results, kind="timing", name=name)[-TIMING_ROUNDS:]
-    speeds = [row["env_steps_per_s"] for row in timings if row["cpu_share"] >= IDLE_CPU_SHARE]
-    return statistics.median(speeds) if speeds else None
+    timing = median_timing(results, name)
+    return None if timing is None else timing["env_steps_per_s"]
 
 
 def longest_runs(results: Sequence[Result], **fields: object) -> list[Result]:
