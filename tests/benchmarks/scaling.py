@@ -2,7 +2,7 @@
 
     python -m tests.benchmarks.scaling speed-up    # 1, 4 and 16 nodes on three games, and further arms on Breakout
     python -m tests.benchmarks.scaling atari-5     # 16 nodes with sticky actions, 2.5 million env_steps
-    python -m tests.benchmarks.scaling qbert       # 16 nodes, 10 million env_steps
+    python -m tests.benchmarks.scaling qbert       # one node, 10 million env_steps
     python -m tests.benchmarks.scaling minatar     # 1, 4 and 8 nodes, with and without the rule (pip install minatar)
     python -m tests.benchmarks.scaling speed-up --only Breakout-16 --seeds 1 --env-steps 100000
 
@@ -117,7 +117,7 @@ TASKS = {
     "atari-5": [
         Arm(f"sticky-{game}", f"ALE/{game}-v5", 16, 2_500_000, checkpoints=0) for game in ATARI_5_GAMES.values()
     ],
-    "qbert": [Arm("Qbert", "QbertNoFrameskip-v4", 16, 10_000_000, budget=10_000_000, checkpoints=0)],
+    "qbert": [Arm("Qbert", "QbertNoFrameskip-v4", 1, 10_000_000, budget=10_000_000, checkpoints=4)],
     "minatar": [
         Arm("MinAtar", "MinAtar/SpaceInvaders-v1", nodes, 300_000, 1_000_000, learner, has_rule)
         for learner in LEARNERS
