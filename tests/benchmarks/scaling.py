@@ -39,7 +39,7 @@ from tests.end_to_end.processes import ZPALA
 from tests.sim.cluster import NUMEL, VirtualCluster
 from zpala.errors import ExitCode
 from zpala.gossip import growing_batch
-from zpala.results.atari_scores import ATARI_5, summarise
+from zpala.results.atari_scores import ATARI_5, human_normalized, summarise
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 from zpala.runs.metrics_log import read_rows
 
@@ -107,6 +107,15 @@ def atari(game: str, nodes: int) -> Arm:
 
 
 ATARI_5_GAMES = {rom: rom.title().replace("_", "") for rom in ATARI_5}
+# The returns of SLM Lab's A2C after 10 million env_steps, and of Dopamine's Rainbow after 2.5 million.
+PUBLISHED_STICKY = {
+    "BattleZone": (2437, 20209),
+    "DoubleDunk": (-1.69, -18.9),
+    "NameThisGame": (5412, 8604),
+    "Phoenix": (5635, 4830),
+    "Qbert": (12619, 5354),
+    "Atari-5": (14, 43),
+}
 TASKS = {
     "speed-up": [
         *(atari(game, nodes) for game in ("Breakout", "Pong", "Seaquest") for nodes in (1, 4, 16)),
@@ -326,15 +335,34 @@ def rule_table(results: Sequence[Result]) -> str:
     return markdown_table(["algorithm", "nodes", *headings], rows)
 
 
-def atari_5(results: Sequence[Result]) -> float | None:
-    """Returns the Atari-5 score in percent, if all five games have runs."""
-    returns = {
-        rom: statistics.mean(run["after_final_averaging"][0] for run in runs)
-        for rom, game in ATARI_5_GAMES.items()
-        if (runs := longest_runs(results, game=f"sticky-{game}"))
-    }
-    score = summarise(returns).get("Atari-5")
-    return None if score is None else 100 * score
+def atari_5_table(results: Sequence[Result]) -> str:
+    """Returns a row for each game that has runs, and the Atari-5 score if all five have some."""
+    rows = []
+    returns = {}
+    for rom, game in ATARI_5_GAMES.items():
+        if runs := longest_runs(results, game=f"sticky-{game}"):
+            returns[rom] = statistics.mean(run["after_final_averaging"][0] for run in runs)
+            each_seed = ", ".join(with_error(*run["after_final_averaging"]) for run in runs)
+            percent = f"{100 * human_normalized(rom, returns[rom]):.0f} %"
+            rows.append([game, each_seed, percent, *map(number, PUBLISHED_STICKY[game])])
+    if (score := summarise(returns).get("Atari-5")) is not None:
+        rows.append(["Atari-5", "", *(f"{percent:.0f} %" for percent in (100 * score, *PUBLISHED_STICKY["Atari-5"]))])
+    headings = ["game", "evaluation return", "human-normalised", "A2C after 10 million", "Rainbow after 2.5 million"]
+    return markdown_table(headings, rows)
+
+
+def qbert_table(results: Sequence[Result]) -> str:
+    """Returns a row for each checkpoint of the runs on Qbert, with a column for each seed."""
+    runs = longest_runs(results, game="Qbert")
+    rows = [
+        [f"{points[0][0] / 1e6:.1f} million", *(with_error(mean, error) for _, mean, error in points)]
+        for points in zip(*(run["curve"] for run in runs), strict=False)
+    ]
+    return markdown_table(["env_steps", *(f"evaluation return, seed {run['seed']}" for run in runs)], rows)
+
+
+def with_error(mean: float, error: float) -> str:
+    return f"{number(mean)} ± {number(error)}"
 
 
 def draw(results: Sequence[Result], picture: Path) -> None:
@@ -384,9 +412,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         time_in_rounds([arm for arm in arms.values() if arm.game == game], options.data)
     measure(chosen, options.seeds, options.data, options.runs, options.episodes)
     results = read_results(options.data)
-    print(rule_table(results) if options.task == "minatar" else table(results))
-    if (score := atari_5(results)) is not None:
-        print(f"Atari-5: {score:.1f}")
+    tables = {"speed-up": table, "atari-5": atari_5_table, "qbert": qbert_table, "minatar": rule_table}
+    print(tables[options.task](results))
     draw(results, options.data.with_suffix(".png"))
 
 
