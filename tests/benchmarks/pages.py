@@ -49,6 +49,7 @@ def tables() -> dict[str, dict[str, str]]:
             "speed-up": scaling.table(data("scaling")),
             "rule": scaling.rule_table(data("scaling-minatar")),
             "atari-5": scaling.atari_5_table(data("atari-scores")),
+            "qbert": scaling.qbert_table(data("atari-scores")),
             "scaling": papers.scaling_table(data("papers")),
             "speed": atari_speed.table(data("atari-speed")),
             "lock": lock_and_averaging.table(data("lock-and-averaging")),
