@@ -343,8 +343,9 @@ def atari_5_table(results: Sequence[Result]) -> str:
         if runs := longest_runs(results, game=f"sticky-{game}"):
             returns[rom] = statistics.mean(run["after_final_averaging"][0] for run in runs)
             each_seed = ", ".join(with_error(*run["after_final_averaging"]) for run in runs)
-            percent = f"{100 * human_normalized(rom, returns[rom]):.0f} %"
-            rows.append([game, each_seed, percent, *map(number, PUBLISHED_STICKY[game])])
+            normalised = human_normalized(rom, returns[rom])
+            assert normalised is not None
+            rows.append([game, each_seed, f"{100 * normalised:.0f} %", *map(number, PUBLISHED_STICKY[game])])
     if (score := summarise(returns).get("Atari-5")) is not None:
         rows.append(["Atari-5", "", *(f"{percent:.0f} %" for percent in (100 * score, *PUBLISHED_STICKY["Atari-5"]))])
     headings = ["game", "evaluation return", "human-normalised", "A2C after 10 million", "Rainbow after 2.5 million"]
