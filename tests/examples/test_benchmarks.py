@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.benchmarks import allreduce, libraries, pages, papers, same_run, sb3, scaling, stopwatch
-from tests.benchmarks.results import RESULTS, Result, read_results
+from tests.benchmarks.results import RESULTS, Result, append_result, read_results
 from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError
@@ -146,6 +146,14 @@ def test_the_speed_up_counts_only_the_last_timings_on_an_idle_machine() -> None:
     results += [timing | {"name": "G-16", "env_steps_per_s": speed} for speed in (25.0, 90.0, 20.0)]
     assert scaling.speed_ups(results, [many]) == ["12.0", "3.0"]
     assert scaling.speed_ups(results, [many | {"curve": many["curve"][:1]}]) == ["not reached", ""]
+
+
+def test_no_run_starts_from_a_timing_beside_another_load(tmp_path: Path) -> None:
+    arm = scaling.atari("Pong", 4)
+    data = tmp_path / "scaling.jsonl"
+    append_result(data, {"kind": "timing", "name": arm.name, "env_steps_per_s": 10.0, "cpu_share": 0.2})
+    with pytest.raises(SystemExit, match="Pong-4 was timed beside another load"):
+        scaling.measure([arm], [1], data, tmp_path / "runs", episodes=1)
 
 
 def test_the_runs_with_and_without_the_scaling_rule_share_a_row() -> None:
