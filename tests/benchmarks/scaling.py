@@ -282,26 +282,24 @@ def env_steps_until(curve: Sequence[Sequence[float]], level: float) -> float:
     return math.inf
 
 
-def speed_ups(results: Sequence[Result], runs: Sequence[Result]) -> list[str]:
-    """Returns how many times fewer env_steps per node, and less time, ``runs`` need for one node's last return."""
-    baseline = longest_runs(results, game=runs[0]["game"], learner=runs[0]["learner"], nodes=1)
-    if not baseline or runs[0]["nodes"] == 1:
+def speed_ups(results: Sequence[Result], run: Result) -> list[str]:
+    """Returns how many times fewer env_steps per node, and less time, ``run`` needs for one node's last return."""
+    baseline = longest_runs(results, game=run["game"], learner=run["learner"], nodes=1)
+    if not baseline or run["nodes"] == 1:
         return ["", ""]
-    level = statistics.mean(run["curve"][-1][1] for run in baseline)
-    alone, together = (
-        statistics.median(min(env_steps_until(run["curve"], level), limit) for run in group)
-        for group, limit in ((baseline, baseline[0]["env_steps"]), (runs, math.inf))
-    )
+    level = statistics.mean(single["curve"][-1][1] for single in baseline)
+    alone = statistics.median(min(env_steps_until(single["curve"], level), single["env_steps"]) for single in baseline)
+    together = env_steps_until(run["curve"], level)
     if math.isinf(together):
-        return ["not reached", ""]
-    speed = speed_of(results, runs[0]["name"])
+        return ["not reached", "not reached"]
+    speed = speed_of(results, run["name"])
     speed_alone = speed_of(results, baseline[0]["name"])
     less_time = f"{alone / together * speed / speed_alone:.1f}" if speed and speed_alone else ""
     return [f"{alone / together:.1f}", less_time]
 
 
 def table(results: Sequence[Result]) -> str:
-    """Returns a row for each arm, with the medians of its seeds."""
+    """Returns a row for each arm, with the final return and the speed-ups of each seed."""
     rows = []
     in_order = sorted(select(results, kind="run"), key=lambda run: (run["game"], run["learner"], run["nodes"]))
     for name in dict.fromkeys(run["name"] for run in in_order):
@@ -313,9 +311,9 @@ def table(results: Sequence[Result]) -> str:
             f"{runs[0]['env_steps'] // runs[0]['nodes']:,}",
             f"{statistics.median(run['exchanges_per_update'] for run in runs):.2f}",
             number(speed) if speed else "",
-            number(statistics.median(run["after_final_averaging"][0] for run in runs)),
         ]
-        rows.append([*cells, *speed_ups(results, runs)])
+        seeds = [[number(run["after_final_averaging"][0]), *speed_ups(results, run)] for run in runs]
+        rows.append([*cells, *(", ".join(filter(None, column)) for column in zip(*seeds, strict=True))])
     headings = ["game and nodes", "seeds", "env_steps per node", "exchanges per update", "env_steps/s per node"]
     return markdown_table([*headings, "final return", "times fewer env_steps", "times less time"], rows)
 

@@ -140,12 +140,28 @@ def test_the_speed_up_counts_only_the_last_timings_on_an_idle_machine() -> None:
     many = run | {"name": "G-16", "nodes": 16, "curve": [[40, 20.0, 0.0], [60, 40.0, 0.0]]}
     timing: Result = {"kind": "timing", "name": "G-1", "env_steps_per_s": 100.0, "cpu_share": 1.0}
     results = [one, many, timing, timing | {"name": "G-16", "env_steps_per_s": 10.0, "cpu_share": 0.2}]
-    assert scaling.speed_ups(results, [many]) == ["12.0", ""]
+    assert scaling.speed_ups(results, many) == ["12.0", ""]
     results.append(timing | {"name": "G-16", "env_steps_per_s": 50.0})
-    assert scaling.speed_ups(results, [many]) == ["12.0", "6.0"]
+    assert scaling.speed_ups(results, many) == ["12.0", "6.0"]
     results += [timing | {"name": "G-16", "env_steps_per_s": speed} for speed in (25.0, 90.0, 20.0)]
-    assert scaling.speed_ups(results, [many]) == ["12.0", "3.0"]
-    assert scaling.speed_ups(results, [many | {"curve": many["curve"][:1]}]) == ["not reached", ""]
+    assert scaling.speed_ups(results, many) == ["12.0", "3.0"]
+    assert scaling.speed_ups(results, many | {"curve": many["curve"][:1]}) == ["not reached", "not reached"]
+
+
+def test_a_seed_that_stays_below_one_node_does_not_hide_the_other_seed() -> None:
+    def run(nodes: int, env_steps: int, last: float) -> Result:
+        arm = {"kind": "run", "game": "G", "name": f"G-{nodes}", "learner": "a2c", "nodes": nodes, "env_steps": 800}
+        curve = [[0, 0.0, 0.0], [env_steps, last, 0.0]]
+        return arm | {"exchanges_per_update": 1.0, "curve": curve, "after_final_averaging": [last, 0.0]}
+
+    # The level is 30. The single nodes count with 800 and 600 env_steps, and the first seed of 16 nodes needs 25.
+    results = [run(1, 800, 20.0), run(1, 800, 40.0), run(16, 50, 60.0), run(16, 50, 29.0)]
+    for name, speed in (("G-1", 100.0), ("G-16", 50.0)):
+        results.append({"kind": "timing", "name": name, "env_steps_per_s": speed, "cpu_share": 1.0})
+    assert scaling.table(results).splitlines()[-2:] == [
+        "| G-1 | 2 | 800 | 1.00 | 100 | 20, 40 |  |  |",
+        "| G-16 | 2 | 50 | 1.00 | 50 | 60, 29 | 28.0, not reached | 14.0, not reached |",
+    ]
 
 
 def test_no_run_starts_from_a_timing_beside_another_load(tmp_path: Path) -> None:
