@@ -198,6 +198,27 @@ def test_a_late_node_loads_a_peers_state_before_its_first_rollout(
 
 
 @pytest.mark.slow
+def test_a_long_round_serves_no_model_that_is_ahead_of_its_version(
+    make: Callable[..., list[Node]], pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("zpala.node.loop.learner.LONG_UPDATE_S", 0.0)
+    monkeypatch.setattr("zpala.node.loop.learner.POLL_INTERVAL_S", 0.0)
+    first, second = nodes = make()
+    served: list[tuple[int, int]] = []
+
+    def enough(node: Node) -> bool:  # The learner calls this whenever it has served its peers, and after an update.
+        if not node.over[node.rank].is_set():
+            served.append((node.port.version, node.algorithm.optimizer.steps))
+        return node.algorithm.count("update") >= 3
+
+    first.enough = enough
+    second.enough = lambda node: True
+    list(pool.map(Node.run, nodes))
+    assert served.count((2, 2)) > 1, "it has served within a round"
+    assert set(served) == {(0, 0), (1, 1), (2, 2), (3, 3)}
+
+
+@pytest.mark.slow
 def test_a_diverged_node_loads_a_peers_state(make: Callable[..., list[Node]], pool: ThreadPoolExecutor) -> None:
     nodes = make(gossip__max_staleness=4)
     nodes[1].turned_at = 40

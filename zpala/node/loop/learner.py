@@ -38,6 +38,7 @@ class Learner:
         self._report_work = report_work
         self._state_loads = 0  # the number of peer states that this node had loaded when the round began
         self._serve_at = math.inf
+        self._has_stepped = False  # whether the optimiser has made a step in this round
         updates.algorithm.optimizer.hooks.append(self._after_optimizer_step)
 
     def train(self, after_round: Callable[[], bool]) -> EndReason:
@@ -72,6 +73,7 @@ class Learner:
 
     def _collect_and_learn(self) -> None:
         self._serve_at = time.monotonic() + LONG_UPDATE_S
+        self._has_stepped = False
         self._state_loads = self._link.connection.state_loads
         self._updates.begin(lr_factor=self._strategy.begin_round(self._link))
         rollout, batch = self._collector.collect(self._link, self._while_collecting)
@@ -92,7 +94,10 @@ class Learner:
 
     def _after_optimizer_step(self) -> None:
         self._strategy.stepped(self._link)
-        self._serve_if_due()
+        # The first step may be the update's only one, and peers must not get its result before the version counts it.
+        if self._has_stepped:
+            self._serve_if_due()
+        self._has_stepped = True
 
     def _serve_if_due(self) -> None:
         """Answers the peers' requests and reports progress, in the middle of a long rollout or update."""
