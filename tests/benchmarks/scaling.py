@@ -375,16 +375,16 @@ def draw(results: Sequence[Result], picture: Path) -> None:
     if not games:
         return
     figure = Figure(figsize=(max(5.0, 3.2 * len(games)), 3.4), dpi=100, layout="constrained")
+    lines = {}
     for game, axes in zip(games, figure.subplots(1, len(games), squeeze=False).flat, strict=True):
-        lines = {}
         for run in sorted(select(runs, game=game), key=lambda run: run["nodes"]):
             minutes = [steps / speed_of(results, run["name"]) / 60 for steps, _, _ in run["curve"]]
             returns = [value for _, value, _ in run["curve"]]
             (lines[str(run["nodes"])],) = axes.plot(minutes, returns, ".-", color=colours[run["nodes"]])
         axes.set(title=game, xlabel="estimated minutes", ylabel="evaluation return", xlim=(0, None))
-        axes.legend(lines.values(), lines.keys(), title="nodes", frameon=False)
         axes.grid(visible=True, linewidth=0.5, alpha=0.4)
         axes.spines[["top", "right"]].set_visible(False)
+    figure.legend(lines.values(), lines.keys(), title="nodes", frameon=False, loc="outside right upper")
     method = "Time is env_steps per node, divided by the speed of two\nsuch nodes with a core each and a 1 Gbit/s link."
     figure.supxlabel(method, fontsize="small")
     figure.savefig(picture, metadata={"Software": None})
