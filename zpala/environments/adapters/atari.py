@@ -28,7 +28,7 @@ FRAMES_PER_S = 60
 STUCK_FRAMES = 5 * 60 * FRAMES_PER_S
 STUCK = (
     "an agent is stuck: it has had no reward and lost no life in 5 minutes of play, so such games are cut off. "
-    "A young agent's best action may never start the game; zpala eval --stochastic samples its actions"
+    "An agent that always takes its best action may never start the game; in that case, try zpala eval --stochastic"
 )
 
 
