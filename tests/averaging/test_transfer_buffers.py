@@ -64,7 +64,7 @@ def test_a_state_that_has_arrived_is_not_overwritten_and_replaces_the_queued_del
     buffers.memory.buffers[0][:] = 1.0
     buffers.deltas.append(ApplyAveragingDelta(sequence=1, buffer=0, rank=1, peer_version=0, distance=0.1))
     buffers.memory.state_parts["parameters"][:] = 5.0
-    buffers.peer_state = LoadPeerState(version=3, optimizer_steps=3)
+    buffers.peer_state = LoadPeerState(version=3)
     buffers.wanted_state_id = 1
     assert buffers.capture() is None
     assert buffers.load_peer_state() is not None

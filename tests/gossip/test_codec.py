@@ -59,7 +59,6 @@ SAMPLES: list[m.Message] = [
         checksum=2,
         run_id=RUN_ID,
         version=4711,
-        optimizer_steps=12,
         processes=DIGEST,
     ),
     m.ExperienceLogDigest(

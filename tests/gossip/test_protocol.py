@@ -301,7 +301,7 @@ def alone_with_a_session(**options: Any) -> tuple[Protocol, int]:
     protocol.on_down(
         1, Welcome(session=5, node="n1", rank=1, incarnation=7, run_id=b"", reported_state=waiting), None, 0.2
     )
-    protocol.on_state_captured(StateCaptured(state_id=1, version=0, optimizer_steps=0), 0.3)
+    protocol.on_state_captured(StateCaptured(state_id=1, version=0), 0.3)
     running = Heartbeat(
         session=welcome.session,
         run_id=b"nonce...",
@@ -330,9 +330,7 @@ def test_unrequested_payloads_are_ignored() -> None:
     assert [done.reason for done in of_type(protocol.on_down(1, data, payload, 0.7), ExchangeDone)] == ["late"]
     protocol.on_down(
         1,
-        TrainingStateData(
-            session=5, state_id=1, part=0, checksum=0, run_id=b"", version=1, optimizer_steps=0, processes=()
-        ),
+        TrainingStateData(session=5, state_id=1, part=0, checksum=0, run_id=b"", version=1, processes=()),
         payload,
         0.8,
     )

@@ -219,13 +219,11 @@ def test_a_joining_node_catches_up_before_it_changes_any_model() -> None:
     assert cluster.run(10.0, lambda: len(cluster.nodes[0].learner.applied) > applied)
 
 
-@pytest.mark.parametrize("field", ["version", "optimizer_steps"])
-def test_a_state_whose_counts_would_overflow_a_message_is_not_loaded(field: str) -> None:
+def test_a_state_whose_version_would_overflow_a_message_is_not_loaded() -> None:
     cluster = running([PERIOD_S] * 2)
     protocol = cluster.nodes[0].protocol
     capture = protocol.on_state_captured
-    changes: dict[str, Any] = {field: COUNT_MAX}
-    protocol.on_state_captured = lambda captured, now: capture(replace(captured, **changes), now)  # type: ignore[method-assign]
+    protocol.on_state_captured = lambda captured, now: capture(replace(captured, version=COUNT_MAX), now)  # type: ignore[method-assign]
     cluster.kill(1)
     cluster.run(3.0)
     new = cluster.restart(1)

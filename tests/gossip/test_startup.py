@@ -235,7 +235,7 @@ def test_a_young_run_does_not_join_one_that_began_long_ago(older_s: int, joins: 
     began = 10_000
     protocol = make(run_id=began.to_bytes(4) + b"mine")
     protocol.on_timer(GossipSettings().start_timeout_s)
-    protocol.on_state_captured(StateCaptured(state_id=1, version=0, optimizer_steps=0), 60.1)
+    protocol.on_state_captured(StateCaptured(state_id=1, version=0), 60.1)
     assert protocol.phase is RUNNING
     other = (began - older_s).to_bytes(4) + b"them"
     protocol.on_up(

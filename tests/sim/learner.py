@@ -93,7 +93,6 @@ class Learner:
             captured = StateCaptured(
                 state_id=event.state_id,
                 version=self.version,
-                optimizer_steps=self.updates,
                 extra_state=self.extra_state(),
             )
             node.do(node.protocol.on_state_captured(captured, node.cluster.now))

@@ -299,7 +299,7 @@ class Process:
                 self.proxy.call(protocol.on_state_loaded)
                 self._publish()
             case events.CaptureTrainingState():
-                state = events.StateCaptured(state_id=event.state_id, version=self._version, optimizer_steps=0)
+                state = events.StateCaptured(state_id=event.state_id, version=self._version)
                 self.proxy.call(protocol.on_state_captured, state)
             case events.NextSnapshotBuffer():
                 self._lent.append(event.buffer)

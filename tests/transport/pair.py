@@ -77,7 +77,7 @@ class PlayedLearner:
                         self.learn(self._drift)
                 case events.CaptureTrainingState(state_id=state_id):
                     self._state[:] = self.model
-                    captured = events.StateCaptured(state_id=state_id, version=self._version, optimizer_steps=0)
+                    captured = events.StateCaptured(state_id=state_id, version=self._version)
                     self.proxy.call(self.protocol.on_state_captured, captured)
                 case events.LoadPeerState(version=version) if not self._has_finished:
                     self.model[:] = self._state

@@ -315,9 +315,7 @@ def down_frames(session: int) -> list[bytes]:
         m.Reject(code="bad_message", mine="fuzz"),
         m.ExchangeData(session=session, xid=XID, version=1, checksum=7),
         m.ExchangeDone(session=session, xid=XID, reason="busy"),
-        m.TrainingStateData(
-            session=session, state_id=1, part=0, checksum=7, run_id=b"", version=1, optimizer_steps=0, processes=()
-        ),
+        m.TrainingStateData(session=session, state_id=1, part=0, checksum=7, run_id=b"", version=1, processes=()),
         m.Leave(session=session, reason="end"),
     ]
     return [codec.encode(message) for message in said]

@@ -69,7 +69,6 @@ class GossipConnection:
         self.staleness_limit = StalenessLimit(settings.max_staleness, settings.max_wait_s)
         self._have_steps_arrived = False
         self.version = history.version
-        self.optimizer_steps = history.optimizer_steps
         self.state_loads = 0
         # The deltas that the last ``sync``, ``poll`` or ``average`` has applied, in order.
         self.applied: list[events.ApplyAveragingDelta] = []
@@ -264,11 +263,11 @@ class GossipConnection:
         """
         self._buffers.keep_state()
 
-    def updated(self, optimizer_steps: int = 0, learned: int = 0) -> None:
+    def updated(self, learned: int = 0) -> None:
         """Records that the learner has finished a learning update, and advances the model version.
 
-        ``optimizer_steps`` is the total so far. ``learned`` is the number of env_steps that the model has learned from,
-        if the nodes share their transitions. The model version is raised to at least that number.
+        ``learned`` is the number of env_steps that the model has learned from, if the nodes share their transitions.
+        The model version is raised to at least that number.
         """
         if self._position == self._update_began:
             self._count_step()
@@ -278,7 +277,6 @@ class GossipConnection:
         # This node trains on, so from now on only the returns of the remaining nodes count.
         if self._updates_since_leave > 1:
             self.view_before_leave = None
-        self.optimizer_steps = optimizer_steps
         self._buffers.updated()
 
     def measured(self, magnitudes: Magnitudes) -> None:
@@ -381,7 +379,6 @@ class GossipConnection:
                 self.version = max(self.version, peer_state.version)
             else:
                 self.version = peer_state.version
-            self.optimizer_steps = peer_state.optimizer_steps
             self.state_loads += 1
             if self.view.verdict.is_faulty:  # These measurements must not count against this node twice.
                 self._magnitudes = NO_MAGNITUDES
@@ -403,7 +400,6 @@ class GossipConnection:
             captured = events.StateCaptured(
                 state_id=state_id,
                 version=self.version,
-                optimizer_steps=self.optimizer_steps,
                 extra_state=self._buffers.extra_state,
             )
             self.proxy.call(self.protocol.on_state_captured, captured)

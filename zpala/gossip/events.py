@@ -69,7 +69,6 @@ class LoadPeerState:
     """
 
     version: int
-    optimizer_steps: int
     extra_state: bytes = b""
 
 
@@ -232,7 +231,6 @@ class StateCaptured:
 
     state_id: int
     version: int
-    optimizer_steps: int
     extra_state: bytes = b""
 
 

@@ -438,7 +438,6 @@ class TrainingStateData:
     checksum: Count
     run_id: RunId
     version: Count
-    optimizer_steps: Count
     processes: ProcessEntries
     model_return: Finite = UNKNOWN_RETURN  # see ``LocalNodeState.model_return``
     offset: Count = 0

@@ -64,7 +64,6 @@ class PriorTraining:
     """The progress that this process starts from, as after a resume. The defaults mean a new model in a new run."""
 
     version: int = 0  # see ``events``
-    optimizer_steps: int = 0
     # The counts from a checkpoint. The run resumes with their id and env_steps, unless other nodes are already
     # running it.
     resumed: RunStepCounts | None = None

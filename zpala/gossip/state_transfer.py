@@ -182,7 +182,7 @@ class Joiner:
                 self._ask_next(member, now)
                 return
             payload = self._incoming.finish(payload)
-        is_possible = max(message.version, message.optimizer_steps) <= STEPS_MAX
+        is_possible = message.version <= STEPS_MAX
         is_intact = is_possible and self._store(payload, message.checksum)
         if not is_intact or message.run_id != self._node.run_id:
             self._node.counters["adoption_rejected"] += 1
@@ -196,10 +196,7 @@ class Joiner:
             return
         self.reset()
         self.arrived = message
-        peer_state = LoadPeerState(
-            version=message.version, optimizer_steps=message.optimizer_steps, extra_state=self.extra_state
-        )
-        self._node.out.learner(peer_state)
+        self._node.out.learner(LoadPeerState(version=message.version, extra_state=self.extra_state))
 
     def _store(self, payload: memoryview | None, digest: int) -> bool:
         """Stores the part of a peer's training state that has just arrived, and returns whether it is intact."""
@@ -336,7 +333,6 @@ class Donor:
             checksum=state.checksums[part],
             run_id=self._node.run_id,
             version=state.header.version,
-            optimizer_steps=state.header.optimizer_steps,
             processes=self._known.entries(now),
             model_return=self._node.model_return(now),
             offset=start,

@@ -324,7 +324,7 @@ class Node:
                 paced_by_updates=batch_grows(setup.run_config, setup.spec),
             ),
             StopConditions(config.run.total_env_steps, targets),
-            replace(self._run.history, optimizer_steps=setup.algorithm.optimizer.steps, starts_anew=setup.starts_anew),
+            replace(self._run.history, starts_anew=setup.starts_anew),
             model,
             ProcessHooks(self._supervisor, self._setup.interrupted, terminate),
             hosts_file=setup.peers.file,

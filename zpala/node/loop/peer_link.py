@@ -77,7 +77,7 @@ class NodeGossipLink:
         self.connection.confirm_steps()
 
     def updated(self, version: int) -> None:
-        self.connection.updated(self._updates.algorithm.optimizer.steps, version)
+        self.connection.updated(version)
 
     def _name_of(self, rank: int) -> str:
         hosts = self.connection.protocol.hosts
