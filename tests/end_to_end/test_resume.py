@@ -150,6 +150,7 @@ def test_a_stopped_cluster_continues_in_another_order_with_other_settings_and_a_
     made = sum(state["env_steps"] for state in after)
     assert all(new["env_steps"] > old["env_steps"] > 0 for new, old in zip(after, before, strict=True))
     assert after[0]["run"]["nonce"] == before[0]["run"]["nonce"]
+    assert after[0]["run"]["largest_step"] >= min(state["run"]["largest_step"] for state in before) > 0.0
     # The budget counts every step once; those behind the damaged checkpoint were made, and are made again.
     assert budget <= max(state["cluster_env_steps"] for state in after) <= made + before[1]["env_steps"]
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.sim.bad_nodes import ERROR_MAX, SETTINGS, TrackingLearner, tracking_cluster
+from tests.sim.bad_nodes import ERROR_MAX, RATE, SETTINGS, TrackingLearner, tracking_cluster
 from tests.sim.cluster import VirtualCluster, ring
 from zpala.errors import ExitCode
 from zpala.gossip.magnitudes import REWARDS_KEPT, ExperienceMeter
@@ -284,3 +284,20 @@ def test_a_checkpoint_that_is_unlike_the_others_does_not_lead(size: int, broken:
     cluster.nodes[0].learner.vector[:-1] *= 100.0
     assert cluster.run(10.0, cluster.all_started)
     assert max(np.abs(node.learner.vector).max() for node in cluster.nodes) < 5.0
+
+
+@pytest.mark.parametrize(("size", "is_outvoted"), [(100, False), (300, True)])
+def test_nodes_that_join_a_resumed_run_accept_its_earlier_steps(size: int, is_outvoted: bool) -> None:
+    class Resumed(Protocol):
+        def __init__(self, identity: NodeIdentity, history: PriorTraining, **arguments: Any) -> None:
+            checkpoint = PriorTraining(900, largest_step=20 * RATE)
+            super().__init__(identity, history=checkpoint if identity.rank == 0 else history, **arguments)
+
+    cluster, (first, *_) = running(4, protocol_class=Resumed)
+    cluster.run(5.0)
+    break_node(first, "one step", size)
+    cluster.run(15.0)
+    assert first.fault == "none"
+    assert first.view is not None
+    assert first.view.suspicions == verdict_of(first).repairs == is_outvoted
+    assert first.view.largest_step == pytest.approx((20 if is_outvoted else size) * RATE, rel=0.01)

@@ -132,6 +132,7 @@ class ClusterView:
     suspicions: int = 0  # the number of times that this node has stopped averaging because it was unlike the others
     verdict: Verdict = NO_STANDING.verdict  # the verdict on this node; see ``plausibility``
     verdicts: tuple[tuple[int, Verdict], ...] = ()  # the ranks that are or were unlike the others, including this one
+    largest_step: float = 0.0  # the largest plausible ``Magnitudes.step`` of the run, for a checkpoint
     distance: float = 0.0  # the relative distance between the snapshots of the last exchange
     exchange_p50_s: float = 0.0
     bytes_sent: int = 0  # the bytes of snapshots, states and transitions, without headers

@@ -408,6 +408,7 @@ class Heartbeats:
             outdated=counters["outdated"],
             suspicions=counters["suspicions"],
             verdicts=tuple(sorted(self._plausibility.verdicts.items())),
+            largest_step=self._plausibility.largest_step,
             distance=self._exchanges.last_distance,
             exchange_p50_s=self._exchanges.median_s,
             round_trip_s=self._logs.round_trip_s or FIRST_ROUND_TRIP_S,

@@ -31,6 +31,7 @@ from zpala.gossip.magnitudes import largest
 from zpala.gossip.membership import LocalNodeState
 from zpala.gossip.messages import NO_MAGNITUDES, UNKNOWN_RETURN, Magnitudes, Standing, Verdict, VerdictState
 from zpala.gossip.phases import EXITING, Phase
+from zpala.gossip.protocol_arguments import PriorTraining
 
 # A magnitude is far above another if it exceeds it by this factor. The first that does is named as the evidence.
 FACTORS = Magnitudes(
@@ -160,7 +161,7 @@ class Plausibility:
     """Judges this node's magnitudes, keeps ``LocalNodeState.standing`` up to date, and logs all nodes' verdicts."""
 
     def __init__(
-        self, node: LocalNodeState, detector: FailureDetector, resumed: Magnitudes, *, shares_schedule: bool
+        self, node: LocalNodeState, detector: FailureDetector, history: PriorTraining, *, shares_schedule: bool
     ) -> None:
         self.verdicts: dict[int, Verdict] = {}  # the verdict on each rank that has one, including this node's
         self._node = node
@@ -169,7 +170,10 @@ class Plausibility:
         self._of_progress = (*OF_ENVIRONMENTS, "statistics", *(() if shares_schedule else ("learning_rate",)))
         self._onset_env_steps = 0  # this node's env_steps when it was last suspected without having a strike
         self._accepted = NO_MAGNITUDES  # the largest values that were plausible
-        self._pending = resumed  # the largest values since then
+        self._pending = history.magnitudes  # the largest values since then
+        # A converged model rarely makes the large steps that it made at first. So this node also votes with the largest
+        # step from before it started, which it takes from its checkpoint and from the peers that it joins.
+        self._earlier_step = history.largest_step
         self._latest = NO_MAGNITUDES
         # Peers see these values until the strikes expire. So an event that is frequent on most nodes becomes usual.
         self._rejected = NO_MAGNITUDES
@@ -180,6 +184,11 @@ class Plausibility:
         self._env_steps_then: dict[int, int] = {}  # each voter's env_steps when the suspicion began
         self._logged: dict[int, tuple[int, int, bool, bool]] = {}
         self._set(self._record)
+
+    @property
+    def largest_step(self) -> float:
+        """The largest plausible step of the run, as far as this node knows it."""
+        return max(self._earlier_step, self._accepted.step)
 
     def observe(self, magnitudes: Magnitudes, now: float) -> None:
         """Records new measurements. Unless one is unusually large, judging them can wait for the next heartbeat."""
@@ -300,14 +309,21 @@ class Plausibility:
 
     def _set(self, verdict: Verdict) -> None:
         peaks = largest(self._accepted, largest(self._pending, self._rejected))
-        self._node.standing = Standing(peaks, verdict)
+        self._node.standing = Standing(peaks._replace(step=max(peaks.step, self._earlier_step)), verdict)
 
-    def state_loaded(self) -> None:
+    def _usual_step(self, now: float) -> float:
+        """Returns the median of the live peers' largest steps, or 0. A peer with a strike may show a faulty one."""
+        standings = [entry.standing for entry in self._detector.live(self._node.in_run(), now)]
+        steps = [peaks.step for peaks, verdict in standings if peaks.step and verdict.may_decide]
+        return statistics.median_low(steps) if steps else 0.0
+
+    def state_loaded(self, now: float) -> None:
         """Records that a peer's state has replaced this node's. Call it before the phase changes."""
         node = self._node
         verdict = node.standing.verdict
         if node.phase is Phase.JOINING:
             self._pending = NO_MAGNITUDES
+            self._earlier_step = self._usual_step(now) or self._earlier_step
             if not verdict.is_trusted:
                 self._record = verdict._replace(state=VerdictState.REPAIRED, repairs=1)
         elif verdict.state is VerdictState.OUTVOTED:

@@ -111,7 +111,7 @@ class Protocol:
         self._shadow = ShadowParameters(self._pool)
         detector = self._detector = FailureDetector(node.members, node.settings)
         self._meter = ModelMeter(memory.schema)
-        self._plausibility = Plausibility(node, detector, history.magnitudes, shares_schedule=cluster.shares_schedule)
+        self._plausibility = Plausibility(node, detector, history, shares_schedule=cluster.shares_schedule)
         self._exchanges = ExchangeCoordinator(node, memory.schema, self._pool, self._shadow)
         known = self._known = ProcessTable(node, detector, goal.budget, history.resumed)
         self._joiner = Joiner(node, memory.state_parts, memory.extra_bytes_max)
@@ -674,7 +674,7 @@ class Protocol:
             self._loaded_version = state.version
             self._meter.restart(self._donor.arrays[0], self._node.progress.updates, self._shadow.sequence)
             self._exchanges.usual_distance.state_loaded()
-            self._plausibility.state_loaded()
+            self._plausibility.state_loaded(now)
             self._startup.state_loaded(state, now)
         return self._advance(now)
 

@@ -71,6 +71,7 @@ class PriorTraining:
     # before: that is the old run, which a forgotten node has kept alive.
     starts_anew: bool = False
     magnitudes: Magnitudes = NO_MAGNITUDES  # the sizes of a trained model, to compare it with the others' checkpoints
+    largest_step: float = 0.0  # the largest plausible ``Magnitudes.step`` of the run so far
     is_disputed: bool = False  # whether the model has trained apart, because it was unlike its peers
 
     def may_join(self, run_id: bytes) -> bool:

@@ -84,6 +84,7 @@ class SavedGossipState:
             "version": connection.version,
             "counts": counts,
             "decision": connection.decision,
+            "largest_step": connection.view.largest_step,
             "is_disputed": connection.view.verdict.state is VerdictState.DISPUTED,
         }
 
@@ -94,8 +95,12 @@ class SavedGossipState:
             decision = self._callbacks.resume_decision(EnvArgsUpdate(*state["decision"]))
             run_id = bytes.fromhex(state["nonce"])
             resumed = RunStepCounts(run_id=run_id, rank=0, incarnation=0, counts=counts, decision=decision)
-        is_disputed = bool(state.get("is_disputed"))
-        self.history = PriorTraining(version=int(state["version"]), resumed=resumed, is_disputed=is_disputed)
+        self.history = PriorTraining(
+            version=int(state["version"]),
+            resumed=resumed,
+            largest_step=float(state.get("largest_step", 0.0)),
+            is_disputed=bool(state.get("is_disputed")),
+        )
 
     def rename(self, run_id: bytes) -> None:
         """Replaces the checkpoint's run id, if any, by ``run_id``, which all nodes of the rendezvous share."""
