@@ -45,9 +45,7 @@ _MEANINGS = {
         "addresses, start timeout, or a token or key that is missing, unsafe or refused"
     ),
     ExitCode.NUMERICAL: "numerical: loss or gradient is not finite",
-    ExitCode.OUTVOTED: (
-        "outvoted: the node's learning rate, rewards, observations or model were repeatedly far above most nodes'"
-    ),
+    ExitCode.OUTVOTED: "outvoted: the node's learning rate, steps or parameters were repeatedly far above most nodes'",
     ExitCode.ENVIRONMENT: "environment: an environment failed or timed out",
     ExitCode.DUPLICATE: "duplicate: this node is already running elsewhere",
     ExitCode.TARGET_MISSED: ("target missed: budget used before the target was reached; the final checkpoint is saved"),

@@ -35,9 +35,11 @@ FAULTS = {
     "step": "one step that is 1,000 times too large",
     "observations": "20 observations that are a million times too large",
     "rewards": "rewards that are a million times too large",
+    "sensor": "observations that stay a million times too large",
     "restart": "the large step, then a restart of all nodes",
     "sleep": "a sleep for three quarters of the run",
 }
+ONLY_REPORTED = ("observations", "sensor", "rewards")
 COUNTERS = ("exchanges", "outdated", "rejected", "suspicions", "repairs")
 RUN_S = 20.0  # Four nodes of the small task need at least this time, because outvoting a node takes seconds.
 
@@ -59,7 +61,7 @@ TASKS = {
 }
 DEFAULT_ARMS = (
     *(f"a2c:{scenario}:4" for scenario in ("none", *FAULTS)),
-    *(f"{name}:{scenario}:4" for name in ("ppo", "sac") for scenario in ("none", "observations", "rewards")),
+    *(f"{name}:{scenario}:4" for name in ("ppo", "sac") for scenario in ("none", "step", *ONLY_REPORTED)),
     *(f"{name}:events:{nodes}" for name in TASKS if name != "pala" for nodes in (2, 4)),
 )
 
@@ -117,9 +119,11 @@ class Run(LocalNodes):
 
     def with_fault(self, fault: str) -> None:
         self.start_all(repr(fault))
+        first = self.running[0]
         bad = self.running[self.last]
         self.finish()
         assert fault == "none" or INJECTED in bad.text, bad.text
+        assert fault not in ONLY_REPORTED or "has seen" in first.text, first.text
 
     def with_restart(self) -> None:
         self.start_all("'step', 0.5")  # The bad node is the fastest, so it has the checkpoint with the most updates.
@@ -176,7 +180,6 @@ def train(arm: str, seed: int, env_steps: int | None) -> Result:
             result["return"] = round(evaluation.scores[-1].mean, 2)
         for name in COUNTERS:
             result[name] = sum(row.get(f"gossip/{name}", 0) for row in run.last_rows)
-        result["implausible_env_steps"] = max(row.get("experience/implausible_env_steps", 0) for row in run.last_rows)
         result["outvoted"] = run.outvoted
         result["node_env_steps"] = [run.rows(rank)[-1]["env_steps"] for rank in range(int(count))]
     return result
@@ -201,8 +204,11 @@ def faults_table(results: Sequence[Result], without_rule: Sequence[Result] = ())
                 runs = sorted(select(data, arm=arm), key=lambda result: result["seed"])
                 cells.append(" / ".join(share_of_gain(result, results) for result in runs))
             if cells[0]:
-                rows.append((description, f"`{algorithm}`", *cells))
-    return markdown_table(["fault of one node", "algorithm", "share of the gain", "without the checks"], rows)
+                response = "notice" if fault in ONLY_REPORTED else "copy"
+                rows.append((description, f"`{algorithm}`", response, *cells))
+    return markdown_table(
+        ["fault of one node", "algorithm", "response", "share of the gain", "without the checks"], rows
+    )
 
 
 def healthy_table(results: Sequence[Result]) -> str:
@@ -210,7 +216,7 @@ def healthy_table(results: Sequence[Result]) -> str:
     rows = []
     for algorithm in TASKS:
         runs = [result for result in results if re.match(rf"{algorithm}:(none|events):", result["arm"])]
-        sums = {name: sum(result[name] for result in runs) for name in (*COUNTERS, "implausible_env_steps")}
+        sums = {name: sum(result[name] for result in runs) for name in COUNTERS}
         cells = (
             len(runs),
             sums["exchanges"],
@@ -218,11 +224,10 @@ def healthy_table(results: Sequence[Result]) -> str:
             sums["suspicions"],
             sums["repairs"],
             sum(len(result["outvoted"]) for result in runs),
-            sums["implausible_env_steps"],
         )
         if runs:
             rows.append((f"`{algorithm}`", *(f"{cell:,}" for cell in cells)))
-    headings = ["", "runs", "exchanges", "refused", "suspicions", "repairs", "nodes ended", "steps left out"]
+    headings = ["", "runs", "exchanges", "refused", "suspicions", "repairs", "nodes ended"]
     return markdown_table(headings, rows)
 
 

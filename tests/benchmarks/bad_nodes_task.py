@@ -108,6 +108,8 @@ class Fault(zpala.Callback):
             _now.rate_factor = 100.0
         elif self._fault == "observations":
             _now.huge_observations_left = 20
+        elif self._fault == "sensor":
+            _now.huge_observations_left = sys.maxsize
         elif self._fault == "rewards":
             _now.reward_factor = 1e6
         else:

@@ -20,15 +20,15 @@ from unittest.mock import patch
 import zpala
 from tests.benchmarks.nodes import LocalNodes
 from zpala.errors import ExitCode
-from zpala.gossip.magnitudes import ExperienceMeter
 from zpala.gossip.plausibility import Plausibility
 from zpala.gossip.protocol import Protocol
 from zpala.node.loop.peer_link import NodeGossipLink
+from zpala.node.loop.updates import Updater
 
 CHECKS = (
     (Protocol, "_measure"),
     (Plausibility, "judge"),
-    (ExperienceMeter, "add"),
+    (Updater, "collected"),
     (NodeGossipLink, "_report_magnitudes"),
 )
 # The options of each task, and the seconds of a period, which has many updates.

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
-from zpala.gossip.magnitudes import REWARDS_MIN, SKETCH, ExperienceMeter, ModelMeter
+from zpala.gossip.magnitudes import SKETCH, ModelMeter
 from zpala.gossip.messages import MAGNITUDE_MAX, Magnitudes
 from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.snapshots import Vector
@@ -55,10 +57,6 @@ def test_a_single_damaged_element_of_a_large_model_is_measured(index: int) -> No
     assert (measured.step, measured.statistics) == pytest.approx((50.0 / size**0.5,) * 2)
 
 
-def test_the_typical_reward_ignores_zeros_and_a_rare_large_reward() -> None:
-    meter = ExperienceMeter()
-    meter.is_enabled = True
-    meter.add(np.array([0.0] * 500 + [1e6]), np.array([[1.0, -3.0]], np.float32))
-    assert meter.take() == Magnitudes(largest_reward=1e6, observation=3.0)
-    meter.add(np.full(REWARDS_MIN, -0.5), np.array([[255]], np.uint8))
-    assert meter.take() == Magnitudes(reward=0.5, largest_reward=0.5)
+def test_the_sums_of_a_normaliser_are_not_measured() -> None:
+    meter = ModelMeter(replace(SCHEMA, compares_statistics=False))
+    assert meter.measure(vector(1e9, 1.0), [], updates=0) == Magnitudes(parameters=1.0)

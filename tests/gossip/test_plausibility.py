@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 from tests.sim.bad_nodes import ERROR_MAX, RATE, SETTINGS, TrackingLearner, tracking_cluster
 from tests.sim.cluster import VirtualCluster, ring
 from zpala.errors import ExitCode
-from zpala.gossip.magnitudes import REWARDS_KEPT, ExperienceMeter
+from zpala.gossip.events import ClusterView
 from zpala.gossip.messages import NO_MAGNITUDES, Magnitudes, Verdict, VerdictState
 from zpala.gossip.plausibility import ExchangeSide, Voter, find_evidence, outdated_side
 from zpala.gossip.protocol import Protocol
@@ -36,32 +37,16 @@ from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTrai
 def test_a_value_is_implausible_far_above_those_of_half_of_the_nodes(
     others: tuple[float, ...], has_majority: bool | None
 ) -> None:
-    voters = [Voter(rank, Magnitudes(reward=reward), 100) for rank, reward in enumerate(others)]
-    found = find_evidence(Magnitudes(reward=500.0), NO_MAGNITUDES, 100, voters)
+    voters = [Voter(rank, Magnitudes(statistics=size), 100) for rank, size in enumerate(others)]
+    found = find_evidence(Magnitudes(statistics=500.0), NO_MAGNITUDES, 100, voters)
     assert [evidence.has_majority for evidence in found] == ([] if has_majority is None else [has_majority])
 
 
-@pytest.mark.parametrize(("last_reward", "is_implausible"), [(1.0, True), (90.0, True), (200.0, False)])
-def test_a_slow_node_accepts_a_curriculum_as_soon_as_it_has_seen_one_of_its_rewards(
-    last_reward: float, is_implausible: bool
-) -> None:
-    def measure(rewards: list[float]) -> Magnitudes:
-        meter = ExperienceMeter()
-        meter.is_enabled = True
-        meter.add(np.array(rewards), np.zeros(1))
-        return meter.take()
-
-    slow = Voter(1, measure([1.0] * REWARDS_KEPT + [last_reward]), 1000)
-    past = measure([1.0] * REWARDS_KEPT + [200.0])
-    found = find_evidence(measure([200.0] * REWARDS_KEPT), past, 4000, [slow])
-    assert [evidence.is_sudden for evidence in found] == ([True] if is_implausible else [])
-
-
 def test_young_nodes_vote_only_on_a_sudden_jump() -> None:
-    voters = [Voter(rank, Magnitudes(observation=1.0), 99) for rank in range(2)]
-    value = Magnitudes(observation=500.0)
-    assert not find_evidence(value, Magnitudes(observation=400.0), 1000, voters)
-    assert find_evidence(value, Magnitudes(observation=1.0), 1000, voters)
+    voters = [Voter(rank, Magnitudes(statistics=1.0), 99) for rank in range(2)]
+    value = Magnitudes(statistics=500.0)
+    assert not find_evidence(value, Magnitudes(statistics=400.0), 1000, voters)
+    assert find_evidence(value, Magnitudes(statistics=1.0), 1000, voters)
 
 
 @pytest.mark.parametrize(("step", "is_implausible"), [(0.04, False), (0.06, True)])
@@ -91,11 +76,23 @@ def test_which_side_is_outdated(distance: float, changes: dict[str, Any], outdat
         assert (None if outdated is None else outdated.rank) == outdated_rank
 
 
+@pytest.mark.parametrize(
+    ("updates", "outdated_rank"), [((17, 67), 0), ((1, 18), 0), ((17, 21), 0), ((5, 5), None), ((100, 160), None)]
+)
+def test_after_an_absence_the_side_that_has_missed_updates_is_outdated(
+    updates: tuple[int, int], outdated_rank: int | None
+) -> None:
+    sides = [ExchangeSide(rank, 12 + count, count, usual_distance=0.02, jump=0.0) for rank, count in enumerate(updates)]
+    outdated = outdated_side(0.3, *sides, was_absent=True)
+    assert (None if outdated is None else outdated.rank) == outdated_rank
+    assert outdated_side(0.3, *sides) is None
+
+
 # ---- clusters --------------------------------------------------------------------------------------------------------
 
 
 def running(size: int, **options: Any) -> tuple[VirtualCluster, list[TrackingLearner]]:
-    cluster = VirtualCluster(size, settings=SETTINGS, longest_pause_s=100.0, **{"periods": 1.0, **options})
+    cluster = VirtualCluster(size, longest_pause_s=100.0, **{"periods": 1.0, "settings": SETTINGS, **options})
     return cluster, tracking_cluster(cluster)
 
 
@@ -116,7 +113,7 @@ def warnings_of(learner: TrackingLearner) -> list[str]:
 def test_a_lasting_fault_ends_its_node_and_all_nodes_are_told_once_per_strike() -> None:
     cluster, (*healthy, bad) = running(4, topology=ring(4), target_return=10.0)
     cluster.run(5.0)
-    break_node(bad, "rewards", 10**6)
+    break_node(bad, "learning rate", 100)
     cluster.run(2.0)
     bad.node.return_mean = 1e6
     cluster.run(3.0)
@@ -127,16 +124,16 @@ def test_a_lasting_fault_ends_its_node_and_all_nodes_are_told_once_per_strike() 
     assert bad.node.fatal.exit_code == ExitCode.OUTVOTED
     for learner in healthy:
         assert learner.error() < ERROR_MAX
-        assert [("n3" in text, "reward" in text) for text in warnings_of(learner)] == [(True, True)] * 3
+        assert [bool(re.match("n3 .*learning rate.*voting", text)) for text in warnings_of(learner)] == [True] * 3
         ((rank, verdict),) = learner.node.protocol.status(cluster.now).verdicts
-        assert (rank, verdict.state, verdict.magnitude) == (3, VerdictState.ENDED, "reward")
+        assert (rank, verdict.state, verdict.magnitude) == (3, VerdictState.ENDED, "learning_rate")
     assert cluster.problems() == []
 
 
 @pytest.mark.parametrize("size", [2, 4])
 def test_the_next_node_evaluates_and_decides_instead_of_a_faulty_one(size: int) -> None:
     cluster, learners = running(size)
-    break_node(learners[0], "rewards", 10**6)
+    break_node(learners[0], "learning rate", 100)
     assert cluster.run(10.0, lambda: learners[0].view is not None and not verdict_of(learners[0]).is_trusted)
     cluster.run(2.0)
     views = [learner.view for learner in learners if learner.view is not None]
@@ -155,15 +152,15 @@ def test_of_two_nodes_the_one_that_has_jumped_copies_the_other_and_is_never_ende
 
 @pytest.mark.parametrize("size", [2, 4])
 def test_halves_that_have_always_differed_train_apart(size: int) -> None:
-    cluster, learners = running(size)
+    cluster, learners = running(size, periods=[2.0] * (size // 2) + [1.0] * (size // 2))
     for learner in learners[: size // 2]:
-        break_node(learner, "rewards", 1000)
+        break_node(learner, "learning rate", 30)
         learner.node.episodes = 50
         learner.node.return_mean = 1000.0
     for learner in learners[size // 2 :]:
         learner.node.episodes = 50
         learner.node.return_mean = 1.0
-    cluster.run(15.0)
+    cluster.run(20.0)
     assert [learner.view and learner.view.return_mean for learner in learners] == [1.0] * size
     states = [verdict_of(learner).state for learner in learners]
     assert states == [VerdictState.DISPUTED] * (size // 2) + [VerdictState.PLAUSIBLE] * (size // 2)
@@ -176,13 +173,12 @@ class OwnSchedule(Protocol):
         super().__init__(cluster=replace(cluster, shares_schedule=False), **arguments)
 
 
-@pytest.mark.parametrize(("change", "protocol_class"), [("rewards", Protocol), ("all rates rise", OwnSchedule)])
-def test_a_fast_node_that_reaches_a_new_phase_first_is_not_ended(change: str, protocol_class: type[Protocol]) -> None:
-    cluster, learners = running(3, periods=[0.25, 1.0, 1.0], protocol_class=protocol_class)
+def test_a_fast_node_that_reaches_a_new_phase_of_its_own_schedule_first_is_not_ended() -> None:
+    cluster, learners = running(3, periods=[0.25, 1.0, 1.0], protocol_class=OwnSchedule)
     for learner in learners:
         while learner.updates < 40:
             cluster.run(0.25)
-        break_node(learner, change, 1000)
+        break_node(learner, "all rates rise", 1000)
     cluster.run(10.0)
     assert verdict_of(learners[0]).repairs > 3
     assert [(learner.node.fatal, verdict_of(learner).is_trusted) for learner in learners] == [(None, True)] * 3
@@ -245,6 +241,23 @@ def test_a_sleeping_peer_does_not_outvote_a_node_whose_rate_has_risen() -> None:
     assert [node.protocol.metrics()["rejoins"] for node in cluster.nodes] == [0, 1]
 
 
+def test_a_sleeper_copies_the_model_although_it_makes_updates_before_it_has_reconnected() -> None:
+    cluster, (awake, sleeper) = running(2)
+    cluster.run(5.0)
+    cluster.pause(1)
+    cluster.run(45.0)
+    cluster.network.partition([0], [1])
+    cluster.resume(1)
+    before = sleeper.updates
+    assert cluster.run(20.0, lambda: sleeper.updates == before + 8)
+    sleeper.vector[:-1] = 2.0  # At the end of a schedule, these updates learn nothing.
+    cluster.network.heal()
+    for _ in range(40):
+        cluster.run(0.25)
+        assert awake.error() < ERROR_MAX
+    assert [node.protocol.metrics()["rejoins"] for node in cluster.nodes] == [0, 1]
+
+
 def test_a_node_that_wakes_up_at_the_end_is_left_out_of_the_final_average() -> None:
     cluster, (awake, sleeper) = running(2)
     cluster.run(5.0)
@@ -286,6 +299,19 @@ def test_a_checkpoint_that_is_unlike_the_others_does_not_lead(size: int, broken:
     assert max(np.abs(node.learner.vector).max() for node in cluster.nodes) < 5.0
 
 
+@pytest.mark.parametrize("size", [2, 3])
+def test_old_checkpoints_do_not_outvote_one_that_has_grown_with_its_updates(size: int) -> None:
+    class Resumed(Protocol):
+        def __init__(self, identity: NodeIdentity, history: PriorTraining, **arguments: Any) -> None:
+            newest = PriorTraining(5000, magnitudes=Magnitudes(parameters=30.0, statistics=300.0))
+            old = PriorTraining(750, magnitudes=Magnitudes(parameters=2.0, statistics=2.0))
+            super().__init__(identity, history=old if identity.rank else newest, **arguments)
+
+    cluster = VirtualCluster(size, settings=SETTINGS, periods=1.0, protocol_class=Resumed)
+    assert cluster.run(10.0, cluster.all_started)
+    assert sorted(rank for _, rank in cluster.state_loads) == list(range(1, size))
+
+
 @pytest.mark.parametrize(("size", "is_outvoted"), [(100, False), (300, True)])
 def test_nodes_that_join_a_resumed_run_accept_its_earlier_steps(size: int, is_outvoted: bool) -> None:
     class Resumed(Protocol):
@@ -301,3 +327,68 @@ def test_nodes_that_join_a_resumed_run_accept_its_earlier_steps(size: int, is_ou
     assert first.view is not None
     assert first.view.suspicions == verdict_of(first).repairs == is_outvoted
     assert first.view.largest_step == pytest.approx((20 if is_outvoted else size) * RATE, rel=0.01)
+
+
+# ---- unusual rewards and observations --------------------------------------------------------------------------------
+
+
+def views_of(learners: list[TrackingLearner]) -> list[ClusterView]:
+    views = [learner.view for learner in learners if learner.view is not None]
+    assert len(views) == len(learners)
+    return views
+
+
+@pytest.mark.parametrize("size", [2, 5])
+def test_unusual_rewards_decide_nothing_until_one_peer_has_seen_similar_ones(size: int) -> None:
+    cluster, learners = running(size, topology=ring(size), target_return=10.0)
+    finder = learners[0]
+    cluster.run(5.0)
+    break_node(finder, "discovery", 1000)
+    cluster.run(2.0)
+    for learner in learners:
+        learner.node.episodes = 100
+        learner.node.return_mean = 1000.0 if learner is finder else 9.9
+    exchanges = finder.node.protocol.metrics()["applied"]
+    cluster.run(30.0)
+    assert finder.node.protocol.metrics()["applied"] > exchanges + 10
+    for learner, view in zip(learners, views_of(learners), strict=True):
+        assert (view.finish_reason, view.lowest_rank, view.suspicions, view.outdated) == ("", 1, 0, 0)
+        assert (view.return_mean, view.has_unusual_rewards) == (pytest.approx(9.9), learner is finder)
+        (notice,) = warnings_of(learner)
+        assert notice.startswith("n0 has seen rewards of size 1e+03")
+        assert "gossip.voting" in notice
+    break_node(learners[-1], "rewards", 20)
+    assert cluster.run(10.0, lambda: all(view.finish_reason == "target" for view in views_of(learners)))
+    assert [view.verdicts for view in views_of(learners)] == [()] * size
+
+
+def test_new_states_are_no_fault_and_their_limit_follows_the_second_node_that_reaches_them() -> None:
+    cluster, learners = running(3)
+    cluster.run(5.0)
+    break_node(learners[0], "observations", 10**6)
+    cluster.run(30.0)
+    for view in views_of(learners):
+        assert (view.observation_limit, view.lowest_rank, view.suspicions) == (100.0, 0, 0)
+        assert [(rank, verdict.state) for rank, verdict in view.verdicts] == [(0, VerdictState.UNUSUAL)]
+    break_node(learners[1], "observations", 10**5)
+    cluster.run(5.0)
+    assert [(view.observation_limit, view.verdicts) for view in views_of(learners)] == [(1e7, ())] * 3
+
+
+def test_the_rewards_of_the_last_live_node_are_not_unusual() -> None:
+    cluster, (survivor, _) = running(2)
+    cluster.run(5.0)
+    break_node(survivor, "rewards", 1000)
+    assert cluster.run(5.0, lambda: views_of([survivor])[0].has_unusual_rewards)
+    cluster.kill(1)
+    assert cluster.run(30.0, lambda: not views_of([survivor])[0].has_unusual_rewards)
+
+
+@pytest.mark.parametrize("fault", ["learning rate", "rewards", "observations"])
+def test_without_voting_no_node_is_compared(fault: str) -> None:
+    cluster, learners = running(3, settings=SETTINGS.model_copy(update={"voting": False}))
+    cluster.run(5.0)
+    break_node(learners[0], fault, 1000)
+    cluster.run(20.0)
+    for view in views_of(learners):
+        assert (view.verdicts, view.suspicions, view.lowest_rank, view.observation_limit) == ((), 0, 0, np.inf)

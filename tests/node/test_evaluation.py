@@ -317,50 +317,30 @@ def test_only_the_first_node_evaluates_one_at_a_time_and_none_is_left(make: Make
 
 # ---- a faulty node ---------------------------------------------------------------------------------------------------
 
-SUSPECTED = Verdict(VerdictState.SUSPECTED, "reward")
-
-
-@pytest.mark.parametrize(
-    ("verdicts", "best_node"),
-    [
-        pytest.param([SUSPECTED, Verdict(VerdictState.ENDED, "reward")], "n1", id="ended"),
-        pytest.param([Verdict(VerdictState.REPAIRED, "reward", repairs=1)] * 2, "n1", id="repaired"),
-        pytest.param([SUSPECTED, Verdict()], "n0", id="cleared"),
-        pytest.param([Verdict(VerdictState.ENDED, "step")], "n0", id="true rewards"),
-    ],
-)
-def test_an_evaluation_with_implausible_rewards_does_not_stay_the_best(
-    make: Make, model: Model, tmp_path: Path, verdicts: list[Verdict], best_node: str
-) -> None:
-    faulty = make()
-    model.value = 1e6
-    assert evaluate(faulty, 100) == 1e6
-    for verdict in verdicts:
-        faulty.judged(verdict, 150)
-    model.value = 3.0
-    assert evaluate(make("n1"), 200) == 3.0
-    assert best_checkpoint((tmp_path / "nodes").iterdir()) == tmp_path / "nodes" / best_node / "checkpoints/best"
-
 
 def test_a_suspected_node_discards_its_running_evaluation_and_starts_none(make: Make, tmp_path: Path) -> None:
     evaluations = make(controller=1)
     evaluations.updated(100, lowest_rank=0)  # The controller's evaluation waits for the file "go".
-    evaluations.judged(Verdict(VerdictState.SUSPECTED, "step"), 150)
+    evaluations.judged(Verdict(VerdictState.SUSPECTED, "step"))
     (tmp_path / "nodes/n0/go").touch()
     assert evaluate(evaluations, 200) is None
     assert (tmp_path / "nodes/n0/arguments").exists()
     assert not evaluations.baseline
 
 
-def test_evaluations_with_implausible_rewards_do_not_count_for_patience(make: Make, model: Model) -> None:
-    faulty = make(eval_patience=1)
-    evaluate(faulty, 100)
-    model.value = -1e6
-    evaluate(faulty, 200)
-    was_out_of_patience = faulty.out_of_patience
-    faulty.judged(SUSPECTED, 250)
-    successor = make("n1", eval_patience=1)
-    successor.updated(250, lowest_rank=0)
-    assert was_out_of_patience
-    assert not faulty.out_of_patience
-    assert not successor.out_of_patience
+def test_unusual_rewards_make_no_best_model_until_a_peer_has_seen_them(
+    make: Make, model: Model, tmp_path: Path
+) -> None:
+    evaluations = make(controller=1)
+    node = tmp_path / "nodes/n0"
+    evaluations.updated(100, lowest_rank=0)  # The controller's evaluation waits for the file "go".
+    evaluations.judged(Verdict(), has_unusual_rewards=True)
+    (node / "go").touch()
+    model.value = 1e6
+    assert evaluate(evaluations, 200) is None
+    assert (node / "arguments").exists()
+    assert (evaluations.baseline, best_checkpoint([node])) == ({}, None)
+    evaluations.judged(Verdict(), has_unusual_rewards=False)
+    evaluate(evaluations, 300)
+    assert evaluations.baseline
+    assert best(node) == 1e6

@@ -1,4 +1,4 @@
-"""A faulty node's checkpoints and returns stay out of a run's results."""
+"""A faulty node's checkpoints stay out of a run's results."""
 
 from __future__ import annotations
 
@@ -10,10 +10,6 @@ import pytest
 
 from tests.results.test_evaluate import save
 from zpala.config.precedence import load_config
-from zpala.results.curves import CLUSTER_RETURN, NODE_RETURN, read_run
-from zpala.runs.directory import create_node_directory
-from zpala.runs.metrics_log import EVAL_ENV_STEPS, EVAL_RETURN
-from zpala.runs.retraction import Retraction
 from zpala.runs.trained_models import load_agents
 
 
@@ -22,7 +18,8 @@ from zpala.runs.trained_models import load_agents
     [
         (3, "none", False),
         (3, "parameters", True),
-        (3, "statistics", True),
+        (3, "statistics", False),
+        (3, "parameters without voting", False),
         (2, "parameters", False),
         (2, "disputed", True),
         (2, "ended", True),
@@ -31,11 +28,11 @@ from zpala.runs.trained_models import load_agents
 def test_the_checkpoint_of_a_faulty_node_is_not_averaged(
     tmp_path: Path, nodes: int, fault: str, left_out: bool
 ) -> None:
-    config = load_config(None, {"environment.id": "CartPole-v1"})
+    config = load_config(None, {"environment.id": "CartPole-v1", "gossip.voting": "voting" not in fault})
     for rank in range(nodes):
         own_fault = "" if rank else fault
         model = {
-            "w": np.full(4, 2.0 if own_fault == "parameters" else 1.0 + 0.01 * rank, np.float32),
+            "w": np.full(4, 2.0 if "parameters" in own_fault else 1.0 + 0.01 * rank, np.float32),
             "inputs.normalizer.squares": np.full(4, 1e6 if own_fault == "statistics" else 1.0 + rank, np.float32),
         }
         verdict = "disputed" if own_fault == "disputed" else "plausible"
@@ -46,14 +43,3 @@ def test_the_checkpoint_of_a_faulty_node_is_not_averaged(
     assert [saved.node for saved in checkpoints] == [f"n{rank}" for rank in range(int(left_out), nodes)]
     assert ["--node n0" in message for message in missing] == ([True] if left_out else [])
     assert [saved.node for saved in load_agents([tmp_path], "n0")[0]] == ["n0"]
-
-
-def test_the_curves_of_a_run_lack_the_returns_of_a_node_with_implausible_rewards(tmp_path: Path) -> None:
-    for name, own_return in (("n0", 1e6), ("n1", 7.0)):
-        node = create_node_directory(tmp_path, name, config_toml="", hosts_text="").path
-        row = {"time_s": 1.0, "env_steps": 50, NODE_RETURN: own_return, CLUSTER_RETURN: 5e5}
-        (node / "metrics.jsonl").write_text(json.dumps({**row, EVAL_RETURN: own_return, EVAL_ENV_STEPS: 100}))
-    Retraction(env_steps=150).write(tmp_path / "nodes/n0")
-    curves = read_run(tmp_path).curves
-    for metric in (CLUSTER_RETURN, EVAL_RETURN):
-        assert [curve.newest(metric) for curve in curves] == [None, 7.0]

@@ -5,7 +5,8 @@
 The learners follow a moving optimum with noisy steps of a fixed length, as Adam makes them. So the error of an
 undisturbed run stays constant. Each seed takes a topology, one kind of fault, and its time and size. No healthy node
 may ever be outvoted. If the fault is blatant, the healthy nodes' error must stay near that of an undisturbed run, every
-node must know the verdict, and a node with a lasting fault must end.
+node must know the verdict, and a node with a lasting fault must end. A discovery is no fault: one node finds far larger
+rewards, which cause a long step. All nodes must be told, and the finder must never pause.
 
 The table shows by fault and size how many seeds caught it, and the healthy nodes' largest error in steps of one update.
 """
@@ -28,7 +29,7 @@ from tests.sim.learner import Learner
 from tests.sim.missing_nodes import NAMES, random_topology
 from tests.sim.node import SimulatedNode
 from zpala.errors import ExitCode
-from zpala.gossip.messages import Magnitudes
+from zpala.gossip.messages import Extremes, Magnitudes
 from zpala.gossip.plausibility import CONFIRMING_ENV_STEPS
 from zpala.gossip.settings import GossipSettings
 from zpala.transport.topology_files import load_topology
@@ -36,6 +37,7 @@ from zpala.transport.topology_files import load_topology
 RATE = 0.02  # the root mean square of a healthy step
 SPEED = 0.006  # Each coordinate of the optimum moves this far per second.
 NOISE = 0.05  # the standard deviation of a gradient
+DISCOVERY_STEP = 30.0  # in healthy steps
 ERROR_MAX = 3.5  # in steps; undisturbed runs reach 2.5
 SETTINGS = GossipSettings(dead_s=12.0)  # Rare heartbeats make a seed cheap.
 ONSET_S = (5.0, 10.0)
@@ -58,8 +60,7 @@ FAULTS = {
     "steps": Fault((3, 8, 30, 100), 30, is_lasting=True),  # The node reports the usual learning rate.
     "one step": Fault((3, 8, 30, 1000), 30),
     "one weight": Fault((10, 30, 300, 10_000), 300),
-    "rewards": Fault((3, 30, 1000, 10**6), 1000, is_lasting=True),
-    "observations": Fault((10, 50, 1000, 10**6), 1000),
+    "discovery": Fault((1000, 10**6), 1000),
     "sleep": Fault((10, 25, 60), 60),
 }
 HARMLESS = ("none", "all rates rise")
@@ -100,21 +101,19 @@ class TrackingLearner(Learner):
     def move(self) -> None:
         cluster = self.node.cluster
         gradient = self._gradient() + cluster.noise(NOISE)
-        gradient[:-1] += NOISE * (self._factor("rewards") - 1)  # The optimiser hides the size, but not the direction.
         step = -RATE * self._factor("learning rate", "steps", "one step") * gradient / np.sqrt(np.mean(gradient**2))
         step[0] += RATE * (self._factor("one weight") - 1)
-        step[1] += RATE * min((self._factor("observations") - 1) / 10, 60.0)  # as in running statistics
+        if self.fault == "discovery":  # RMSprop makes a long step when the gradient suddenly grows.
+            step *= DISCOVERY_STEP
         before = self.vector.astype(np.float64)
         self.vector += step.astype(np.float32)
         cluster.ledger.moved(self.vector - before)
         self.position += 1
         self.version += 1
-        self.magnitudes = Magnitudes(
-            learning_rate=RATE * self._factor("learning rate", "all rates rise"),
-            reward=self._factor("rewards") * cluster.rng.uniform(0.5, 1.5),
-            observation=self._factor("observations") * cluster.rng.lognormvariate(0.0, 0.3),
-        )
-        if self.fault in ("one step", "one weight", "observations"):
+        self.magnitudes = Magnitudes(learning_rate=RATE * self._factor("learning rate", "all rates rise"))
+        seen = Extremes(reward=self._factor("rewards", "discovery"), observation=self._factor("observations"))
+        self.extremes = Extremes._make(map(max, self.extremes, seen))
+        if self.fault in ("one step", "one weight", "discovery"):
             self.fault = "none"
 
 
@@ -152,7 +151,8 @@ class Story:
             longest_pause_s=max(FAULTS["sleep"].sizes),
         )
         self._learners = tracking_cluster(self.cluster)
-        self._bad = rng.sample(self._learners, 0 if self.name in HARMLESS else rng.randint(1, (topology.size - 1) // 2))
+        count = 1 if self.name == "discovery" else rng.randint(1, (topology.size - 1) // 2)
+        self._bad = rng.sample(self._learners, 0 if self.name in HARMLESS else count)
         self._healthy = [learner for learner in self._learners if learner not in self._bad]
         self._is_blatant = self.size >= self._fault.blatant
 
@@ -200,7 +200,10 @@ class Story:
                 cluster.violation(f"the healthy node {node.rank} was outvoted")
         if not self._is_blatant:
             return
-        if error > ERROR_MAX:
+        if self.name == "discovery":
+            if any(learner.node.protocol.metrics()["suspicions"] for learner in self._learners):
+                cluster.violation("a discovery has paused a node")
+        elif error > ERROR_MAX:
             cluster.violation(f"{self.name} x {self.size} has moved a healthy node {error:.1f} steps from the optimum")
         if not is_caught:
             cluster.violation(f"{self.name} x {self.size} was not caught, or not all nodes were told")

@@ -24,7 +24,7 @@ from zpala.gossip.events import (
     StartTraining,
     StateCaptured,
 )
-from zpala.gossip.messages import NO_MAGNITUDES, RETURNS, EpisodeMeans, MetricMean, ProcessProgress
+from zpala.gossip.messages import NO_EXTREMES, NO_MAGNITUDES, RETURNS, EpisodeMeans, MetricMean, ProcessProgress
 from zpala.gossip.snapshots import Vector
 from zpala.gossip.staleness import StalenessLimit
 
@@ -52,6 +52,7 @@ class Learner:
         self.position = 0  # number of optimiser steps, which the staleness limit counts
         self.version = 0
         self.magnitudes = NO_MAGNITUDES  # its measurements since the last snapshot
+        self.extremes = NO_EXTREMES
         self.state = "waiting"  # waiting, learning, stale, finished, drained, hung
         self.view: ClusterView | None = None
         self.finish_reason = ""  # set by the proxy's ``ClusterView`` at the end of the run
@@ -183,7 +184,8 @@ class Learner:
         count = min(node.episodes, RETURNS if self.view is None else self.view.return_share)
         of_return = [] if cluster.target_return is None else [MetricMean(node.return_mean, count)]
         episodes = EpisodeMeans(node.return_mean, count, (*of_return, *node.metrics), node.crashes)
-        progress = ProcessProgress(self.updates, self.updates * cluster.steps_per_update, episodes, self.learns)
+        env_steps = self.updates * cluster.steps_per_update
+        progress = ProcessProgress(self.updates, env_steps, episodes, self.learns, self.extremes)
         published = SnapshotPublished(
             version=self.version,
             applied_through=self.applied_through,

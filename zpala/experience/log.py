@@ -13,8 +13,7 @@ from numpy.typing import NDArray
 
 from zpala.experience.files import CHUNK_BYTES, LogFileWriter
 from zpala.experience.replay import LogReplayBuffer
-from zpala.experience.screening import TransitionScreen
-from zpala.experience.strategies.pending_steps import Batch, EncodedTransition, Stream
+from zpala.experience.strategies.pending_steps import Batch, EncodedTransition
 from zpala.experience.strategies.strategy import Strategy
 from zpala.experience.transition_records import (
     IMPORTED,
@@ -48,7 +47,6 @@ class ExperienceLog:
     Attributes:
         store: The transitions of all nodes in memory, or None if neither peers nor a replay buffer need them.
         writer: Writes this node's transitions to disk. If it is None, they are only in memory.
-        screen: Finds the implausible transitions of a faulty node. It is None without a ``store``.
         rejected: The number of chunks that contained invalid transitions.
         backlog: The number of transitions at the end of each log that are in the replay buffer, but have not reached
             the strategy yet. After a resume from an old checkpoint, that may be nearly the whole log.
@@ -70,11 +68,6 @@ class ExperienceLog:
         self.replay = replay
         self.rejected = 0
         self.backlog: Counter[ExperienceLogId] = Counter()
-        self.screen = None if store is None else TransitionScreen(step_format, store, strategy.log.rank)
-        self._implausible: Counter[ExperienceLogId] = Counter()
-        self._screened: Counter[ExperienceLogId] = Counter()  # the length of each log at its last review
-        self._postponed: Batch = {}  # the undecided and implausible transitions of earlier batches
-        self._postponed_implausible = 0
         self._packer = RolloutPacker()
         self._width = strategy.settings.slots  # the columns of a rollout that includes reused transitions
         if replay is not None and store is not None:
@@ -92,11 +85,6 @@ class ExperienceLog:
         False applies backpressure to the replication of the peers' transitions.
         """
         return self.store is not None and self.strategy.steps.waiting.total() < self.store.capacity
-
-    @property
-    def implausible_steps(self) -> int:
-        """The number of transitions that this process has kept out of its batches or its replay buffer."""
-        return self._implausible.total() + self._postponed_implausible
 
     @property
     def new_steps(self) -> int:
@@ -126,8 +114,6 @@ class ExperienceLog:
             if self.replay is not None:
                 self.replay.admit(own, steps[len(steps) - len(serials) :], np.arange(serials.start, serials.stop))
         self._notify_strategy(chunk, steps, np.arange(len(steps) if is_new else 0))
-        if self._needs_review(own, steps):
-            self._review()
 
     def receive(self, on_imported: Callable[[Steps], None] | None = None) -> int:
         """Validates the transitions that are newly in memory from disks and peers, and returns their number.
@@ -137,17 +123,14 @@ class ExperienceLog:
         """
         self._shorten_backlog()
         count = 0
-        needs_review = False
-        imported: dict[ExperienceLogId, int] = {}  # the first new position of each imported log
         for chunk, serials in self._unseen():
             steps = np.frombuffer(chunk.data, self.format.dtype)
             count += len(steps)
             is_possible = self._check(chunk.log, steps)
             if self.replay is not None:
                 self.replay.admit(chunk.log, steps[is_possible], serials[is_possible])
-            needs_review |= self._needs_review(chunk.log, steps)
-            if (steps[VERSION] == IMPORTED).any():
-                imported.setdefault(chunk.log, chunk.first)
+            if on_imported is not None and (is_imported := is_possible & (steps[VERSION] == IMPORTED)).any():
+                on_imported(steps[is_imported])
             needed = self._needed(chunk, steps, is_possible)
             if chunk.log not in self.backlog:
                 if not len(needed) or self._strategy_has_room:
@@ -155,89 +138,11 @@ class ExperienceLog:
                     continue
                 self.strategy.add(chunk.log, chunk.first + int(needed[0]))
             self.backlog[chunk.log] = chunk.first + len(steps) - self.strategy.steps.lengths[chunk.log]
-        if needs_review:
-            self._review()
-        if on_imported is not None and self.screen is not None:
-            for log, first in imported.items():
-                for positions, steps, _ in self._valid_steps(log, first):
-                    is_implausible, _ = self.screen.judge(log, positions, steps)
-                    if len(plausible := steps[~is_implausible & (steps[VERSION] == IMPORTED)]):
-                        on_imported(plausible)
         return count
 
     def _length(self, log: ExperienceLogId) -> int:
         """Returns the position up to which the experience ``log`` is validated."""
         return self.strategy.steps.lengths[log] + self.backlog[log]
-
-    def _valid_steps(self, log: ExperienceLogId, first: int) -> Iterator[tuple[Numbers, Steps, Numbers]]:
-        """Yields the valid transitions in memory from ``first`` on, in chunks: positions, records, serial numbers."""
-        while self.store is not None and first < (length := self._length(log)):
-            chunk, serials = self.store.read(log, first, CHUNK_BYTES)
-            steps = np.frombuffer(chunk.data, self.format.dtype)[: max(0, length - chunk.first)]
-            if not len(steps):
-                return
-            indices = np.flatnonzero(self._check(log, steps, is_repeated=True))
-            yield chunk.first + indices, steps[indices], serials[indices]
-            first = chunk.first + len(steps)
-
-    def _needs_review(self, log: ExperienceLogId, steps: Steps) -> bool:
-        """Returns whether the new ``steps`` in the replay buffer must be judged now. A batch is judged in ``pack``."""
-        return self.replay is not None and self.screen is not None and self.screen.is_review_due(log, steps)
-
-    def _review(self) -> None:
-        """Lets the logs vote, and withholds the implausible and undecided transitions of the replay buffer."""
-        screen = self.screen
-        lengths = {log: self._length(log) for log in (*self.strategy.steps.lengths, *self.backlog)}
-        if screen is None or len({log.rank for log in lengths}) < 2:
-            return
-        was_undecided = screen.undecided
-        changed = screen.review(lengths, self.strategy.size)
-        if self.replay is None:
-            return
-        for log in changed:  # The replay buffer may have admitted transitions before there was a vote.
-            self._screened[log] = self._implausible[log] = 0
-        for log, length in lengths.items():
-            screened = self._screened[log]
-            self._screened[log] = length
-            if log in changed or log in was_undecided or screen.objects_to(log):
-                undecided = [int(found[log][0]) for found in (was_undecided, screen.undecided) if log in found]
-                for positions, steps, serials in self._valid_steps(log, min([screened, *undecided])):
-                    is_implausible, is_undecided = screen.judge(log, positions, steps)
-                    self.replay.withhold(steps, serials, is_implausible | is_undecided)
-                    self._implausible[log] += int(np.count_nonzero(is_implausible[positions >= screened]))
-
-    def _screen_batch(self, batch: Batch, *, is_new: bool) -> Batch:
-        """Returns ``batch`` without its implausible and undecided transitions.
-
-        If they are new, it postpones them while the strategy allows it, because the other nodes may catch up, as in a
-        curriculum. Then it drops the implausible ones, and keeps the undecided ones.
-        """
-        kept = {}
-        for stream, steps in batch.items():
-            log, _ = stream
-            if self.screen is None or not self.screen.objects_to(log):
-                kept[stream] = steps
-                continue
-            records = np.frombuffer(b"".join(step.record for step in steps), self.format.dtype)
-            masks = self.screen.judge(log, np.array([step.position for step in steps], np.int64), records)
-            for step, is_implausible, is_undecided in zip(steps, *masks, strict=True):
-                if is_implausible:
-                    if is_new and self.replay is None:
-                        self._leave_out(stream, step)
-                elif is_undecided and self.strategy.may_postpone(log, step):
-                    if is_new:
-                        self._postponed.setdefault(stream, []).append(step)
-                elif is_new or not is_undecided:
-                    kept.setdefault(stream, []).append(step)
-        return kept
-
-    def _leave_out(self, stream: Stream, step: EncodedTransition) -> None:
-        log, _ = stream
-        if self.strategy.may_postpone(log, step):
-            self._postponed.setdefault(stream, []).append(step)
-            self._postponed_implausible += 1
-        else:
-            self._implausible[log] += 1
 
     @property
     def _strategy_has_room(self) -> bool:
@@ -273,23 +178,13 @@ class ExperienceLog:
     def pack(self, batch: Batch, rollout_for: Callable[[int, int], Rollout]) -> Rollout:
         """Returns a rollout with the transitions of ``batch``, and any earlier ones that extend its short sequences.
 
-        Implausible transitions leave empty cells. They still count for the round, so that all nodes keep the same batch
-        boundaries, whatever each has left out. ``rollout_for(rows, columns)`` returns the rollout to fill.
+        ``rollout_for(rows, columns)`` returns the rollout to fill.
         """
         self._shorten_backlog()
         round_settings = self.strategy.settings
-        if self.replay is None:
-            self._review()
-        postponed = self._postponed
-        self._postponed = {}
-        self._postponed_implausible = 0
-        new = self._screen_batch(_merged(postponed, batch), is_new=True)
-        count = max(sum(map(len, batch.values())), sum(map(len, new.values())))
-        reused = self.strategy.reused_steps(batch) if new else None
-        fragments = new
-        if reused is not None:
-            reused = {stream: steps for stream, steps in reused.items() if stream in new}
-            fragments = _merged(self._screen_batch(reused, is_new=False), new)
+        count = sum(map(len, batch.values()))
+        reused = self.strategy.reused_steps(batch)
+        fragments = batch if reused is None else _merged(reused, batch)
         lengths = [len(fragment) for fragment in fragments.values()]
         logs = np.repeat(np.array([self._packer.trajectories.number_of(log) for log, _ in fragments], int), lengths)
         steps = np.frombuffer(
@@ -306,7 +201,7 @@ class ExperienceLog:
         self._packer.pack(logs, steps, rollout, (rows, columns))
         is_reused: list[bool] = []
         for stream, fragment in fragments.items():
-            new_positions = {step.position for step in new[stream]}
+            new_positions = {step.position for step in batch[stream]}
             is_reused += [step.position not in new_positions for step in fragment]
         rollout.reused[rows, columns] = torch.tensor(is_reused)
         rollout.batch_size = count

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from zpala.experience.transition_records import IMPORTED, NEXT, VERSION, Numbers, Steps, TrajectoryLinker
@@ -50,18 +49,6 @@ class LogReplayBuffer(ReplayBuffer):
         previous = self._trajectories.link(self._trajectories.number_of(log), steps, serials)
         is_stored = previous >= self._oldest
         self._following[previous[is_stored] % self.capacity, 0] = serials[is_stored]
-
-    def withhold(self, steps: Steps, serials: Numbers, is_withheld: NDArray[np.bool_]) -> None:
-        """Keeps those admitted ``steps`` that are ``is_withheld`` out of samples and statistics; restores the rest."""
-        is_stored = serials >= self._oldest
-        cells = serials[is_stored] % self.capacity
-        is_valid = ~is_withheld[is_stored]
-        if (self._valid[cells, 0] == is_valid).all():
-            return
-        self._size += int(np.count_nonzero(is_valid)) - int(np.count_nonzero(self._valid[cells]))
-        self._valid[cells, 0] = is_valid
-        self._rewards[cells, 0] = is_valid * steps["rewards"][is_stored].clip(-self._reward_max, self._reward_max)
-        self._magnitude_of = self._value_and_spread_of = -1
 
     def sample(
         self, batch_size: int, generator: torch.Generator, *, n_steps: int = 1, gamma: float = 1.0

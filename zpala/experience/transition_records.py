@@ -38,7 +38,6 @@ STAMP = (RESTART, EPISODE, STEP, VERSION)  # The collectors record these fields 
 SLOTS_MAX = 2**20
 # The squares of larger rewards overflow in a loss or its gradient, which would end every node.
 REWARD_MAX = 1e15
-REWARD, OBSERVATION, OUTPUT = range(3)  # The columns of ``StepFormat.sizes``.
 _COPIED = ("observations", "actions", "rewards", "raw_rewards", "terminated", "truncated")
 
 
@@ -124,24 +123,6 @@ class StepFormat:
                 positions = offsets + np.where(is_outside, 0, actions)
                 masks["an action mask forbids an action"] = np.take_along_axis(steps["observations"], positions, 1) == 0
         return {problem: mask.reshape(len(steps), -1).any(axis=1) for problem, mask in masks.items() if mask.any()}
-
-    def sizes(self, steps: Steps) -> NDArray[np.float64]:
-        """Returns f64[N, 3]: each transition's largest absolute reward, observation and model output.
-
-        The outputs are the action and the algorithm's ``extra`` tensors. Integers are bounded, so they count as 0.
-        """
-        sizes = np.zeros((3, len(steps)))
-        for column, array in self.float_arrays(steps):
-            np.maximum(sizes[column], np.abs(array).reshape(len(steps), -1).max(axis=1), out=sizes[column])
-        return sizes.T
-
-    def float_arrays(self, steps: Steps) -> list[tuple[int, NDArray[Any]]]:
-        """Returns the floating-point fields of ``steps``, each with its column in ``sizes``."""
-        arrays = [(REWARD, steps["rewards"]), *((OUTPUT, steps[name]) for name in ("actions", *self.extra))]
-        for name in ("observations", NEXT):
-            parts = [steps[name]] if self.dtype[name].base.kind == "f" else self._arrays(steps[name]).values()
-            arrays += [(OBSERVATION, part) for part in parts]
-        return [(column, array) for column, array in arrays if array.dtype.kind == "f" and array.size]
 
     def _arrays(self, observations: NDArray[Any]) -> Mapping[str, NDArray[Any]]:
         """Returns the arrays of stored observations by name, without their action masks."""

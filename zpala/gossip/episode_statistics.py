@@ -17,7 +17,7 @@ CRASHED_MAX = 0.1
 # margin keeps the shares of equally fast nodes equal, although their measured speeds vary.
 SPEED_MARGIN = 2.0
 # The best node's mean is capped at this relative margin above the target or the second best mean, whichever is higher.
-# So one node with wrong values can't end the run, even if ``plausibility`` doesn't outvote it.
+# So one node with wrong values can't end the run, even if its rewards are not unusual; see ``extremes``.
 BEST_MARGIN = 0.25
 
 

@@ -23,6 +23,7 @@ event in their order.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
@@ -132,6 +133,8 @@ class ClusterView:
     suspicions: int = 0  # the number of times that this node has stopped averaging because it was unlike the others
     verdict: Verdict = NO_STANDING.verdict  # the verdict on this node; see ``plausibility``
     verdicts: tuple[tuple[int, Verdict], ...] = ()  # the ranks that are or were unlike the others, including this one
+    has_unusual_rewards: bool = False  # whether no peer has seen rewards like this node's; see ``extremes``
+    observation_limit: float = math.inf  # Only one node, or none, has seen larger elements of observations.
     largest_step: float = 0.0  # the largest plausible ``Magnitudes.step`` of the run, for a checkpoint
     distance: float = 0.0  # the relative distance between the snapshots of the last exchange
     exchange_p50_s: float = 0.0

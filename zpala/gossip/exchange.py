@@ -279,7 +279,7 @@ class ExchangeCoordinator:
         peer_side = ExchangeSide(
             peer.rank, message.version, peer_updates, message.usual_distance, message.jump, message.model_return
         )
-        outdated = outdated_side(exchange.distance, own_side, peer_side)
+        outdated = outdated_side(exchange.distance, own_side, peer_side, was_absent=peer.was_dead)
         if outdated is None:
             return None
         return SENDER_OUTDATED if outdated is own_side else RECEIVER_OUTDATED

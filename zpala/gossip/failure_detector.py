@@ -32,6 +32,8 @@ from zpala.gossip.topology import Topology
 
 DISTANT_DEAD_FACTOR = 3  # The timeout of a distant node is this many ``dead_s``, plus the relay time.
 DETOUR_FACTOR = 2  # Around a dead node, a path may be this many times as long, as in a ring.
+# A node that has left is present for this many ``dead_s``. Otherwise stopping a run would clear a suspected node.
+JUST_LEFT_FACTOR = 6
 
 
 @dataclass(slots=True)
@@ -99,7 +101,11 @@ class FailureDetector:
         heard_at = now - entry.age * AGE_UNIT_S
         if entry.incarnation == process.entry.incarnation and heard_at >= process.heard_at:
             process.entry = process.entry._replace(
-                phase=entry.phase, version=entry.version, episodes=entry.episodes, standing=entry.standing
+                phase=entry.phase,
+                version=entry.version,
+                episodes=entry.episodes,
+                standing=entry.standing,
+                extremes=entry.extremes,
             )
             process.heard_at = heard_at
             process.silent_since = max(process.silent_since, heard_at)
@@ -133,6 +139,7 @@ class FailureDetector:
                 after = Liveness.DEAD if silence > self._settings.dead_s else Liveness.SUSPECT
                 if after is not member.liveness:
                     member.liveness = after
+                    member.was_dead |= after is Liveness.DEAD
                     changed.append(member)
         return changed
 
@@ -148,6 +155,16 @@ class FailureDetector:
     def live(self, neighbours: Iterable[Member], now: float) -> list[ProcessEntry]:
         """Returns a ``ProcessEntry`` for each live peer in ``neighbours``, and for each live non-neighbour."""
         return [member.entry for member in neighbours if member.live] + self.others(now)
+
+    def present(self, neighbours: Iterable[Member], now: float) -> list[ProcessEntry]:
+        """Returns the process table's entries of the ``live`` nodes, and of those that have just left."""
+        live = {entry.rank for entry in self.live(neighbours, now)}
+        left_since = now - JUST_LEFT_FACTOR * self._settings.dead_s
+        return [
+            process.entry
+            for rank, process in self.processes.items()
+            if rank in live or (process.entry.phase in EXITING and process.heard_at > left_since)
+        ]
 
     def lost(self, trained_until: float) -> tuple[int, ...]:
         """Returns the suspected or dead ranks that have not finished or left, and so may have kept training.

@@ -20,13 +20,14 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from zpala.gossip.episode_statistics import ClusterEpisodeMeans
 from zpala.gossip.events import ClusterView, RunStepCounts
 from zpala.gossip.exchange import ExchangeCoordinator
 from zpala.gossip.experience_replication import FIRST_ROUND_TRIP_S, ExperienceReplicator
+from zpala.gossip.extremes import find_record
 from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.membership import LocalNodeState
 from zpala.gossip.messages import (
@@ -195,6 +196,7 @@ class ProcessTable:
             version=node.version if node.phase is Phase.WAITING else 0,
             episodes=node.progress.episodes,
             standing=node.standing,
+            extremes=node.progress.extremes,
         )
         return own_entry, *(self._entry(rank, now) for rank in reported)
 
@@ -241,13 +243,20 @@ class ProcessTable:
     def episodes(self, now: float) -> ClusterEpisodeMeans:
         """Returns the means over the last episodes of all live nodes that are training or have finished training.
 
-        Nodes that may not average or have recently been outvoted don't count, unless there are no others.
+        Nodes that may not decide don't count, unless there are no others.
         """
         node = self._node
         entries = [entry for entry in self.detector.live(node.in_run(), now) if entry.phase in ACTIVE]
-        nodes = [(node.progress.episodes, node.standing), *((entry.episodes, entry.standing) for entry in entries)]
-        plausible = [means for means, standing in nodes if standing.verdict.may_decide]
-        return ClusterEpisodeMeans(plausible or [means for means, _ in nodes])
+        means = {node.rank: node.progress.episodes} | {entry.rank: entry.episodes for entry in entries}
+        return ClusterEpisodeMeans([means[rank] for rank in self._deciding(entries, now)])
+
+    def _deciding(self, entries: Sequence[ProcessEntry], now: float) -> list[int]:
+        """Returns the ranks of this node and ``entries`` without a strike, a suspicion or unusual rewards, or all."""
+        node = self._node
+        unusual_rank = find_record("reward", node, self.detector, now).unusual_rank
+        standings = {node.rank: node.standing} | {entry.rank: entry.standing for entry in entries}
+        ranks = [rank for rank, standing in standings.items() if standing.verdict.may_decide and rank != unusual_rank]
+        return ranks or list(standings)
 
     def all_have_episodes(self, now: float) -> bool:
         """Returns whether every live node, even one about to join, has reported an episode."""
@@ -259,14 +268,11 @@ class ProcessTable:
 
         The ``first_rank`` of the live nodes does so, even if it is still joining.
         """
-        return self.first_rank(self.detector.live(self._node.members, now)) == self._node.rank
+        return self.first_rank(self.detector.live(self._node.members, now), now) == self._node.rank
 
-    def first_rank(self, entries: Iterable[ProcessEntry]) -> int:
+    def first_rank(self, entries: Sequence[ProcessEntry], now: float) -> int:
         """Returns the lowest rank among this node and ``entries``. A node that is unlike the others comes last."""
-        node = self._node
-        standings = [(node.rank, node.standing), *((entry.rank, entry.standing) for entry in entries)]
-        _, rank = min((not standing.verdict.may_decide, rank) for rank, standing in standings)
-        return rank
+        return min(self._deciding(entries, now))
 
     def rate(self, now: float) -> float:
         """Records the cluster's current count of env_steps, and returns the cluster's recent env_steps per second."""
@@ -390,14 +396,14 @@ class Heartbeats:
         self.live_nodes = len(live) + 1
         averaged = [member for member in node.live_or_drained() if node.averaged_with(member, now)]
         episodes = known.episodes(now)
-        self._plausibility.collect_verdicts()
+        self._plausibility.collect_verdicts(now)
         view = ClusterView(
             **self._sent_urgent._asdict(),
             live=len(live),
             unmet=known.unmet(),
             lost=self._detector.lost(self._trained_until),
             refused=known.refused(),
-            lowest_rank=known.first_rank(live),
+            lowest_rank=known.first_rank(live, now),
             averaged=len(averaged),
             other_env_steps=known.total - node.progress.env_steps,
             cluster_rate=known.rate(now),
@@ -407,7 +413,9 @@ class Heartbeats:
             rejected=sum(count for name, count in counters.items() if name.startswith("rejected_")),
             outdated=counters["outdated"],
             suspicions=counters["suspicions"],
-            verdicts=tuple(sorted(self._plausibility.verdicts.items())),
+            verdicts=tuple(sorted(self._plausibility.verdicts)),
+            has_unusual_rewards=find_record("reward", node, self._detector, now).unusual_rank == node.rank,
+            observation_limit=find_record("observation", node, self._detector, now).limit,
             largest_step=self._plausibility.largest_step,
             distance=self._exchanges.last_distance,
             exchange_p50_s=self._exchanges.median_s,

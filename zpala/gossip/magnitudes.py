@@ -1,11 +1,9 @@
-"""Measures the ``Magnitudes`` of a node's model and experience, which ``plausibility`` compares between nodes."""
+"""Measures the ``Magnitudes`` of a node's model, which ``plausibility`` compares between nodes."""
 
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Iterable
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,8 +13,6 @@ from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.snapshots import Vector
 
 SKETCH = 4093  # The length of a sketch. It is a prime, so that a matrix's columns are spread over the whole sketch.
-REWARDS_KEPT = 512  # The typical reward is the median of this many non-zero rewards.
-REWARDS_MIN = 64  # It is computed anew after this many.
 
 
 def bounded(magnitude: float) -> float:
@@ -64,7 +60,7 @@ class ModelMeter:
     """
 
     def __init__(self, schema: ParameterLayout) -> None:
-        self._statistics = _Sketcher(0, schema.trainable_from)
+        self._statistics = _Sketcher(0, schema.trainable_from if schema.compares_statistics else 0)
         self._parameters = _Sketcher(schema.trainable_from, schema.numel)
         # The sketch as it would be if the learner had only added deltas since the update number ``_updates``.
         self._without_learning: NDArray[np.float64] | None = None
@@ -98,46 +94,3 @@ class ModelMeter:
             parameters=self._parameters.root_mean_square(sketch),
             statistics=self._statistics.root_mean_square(self._statistics.sketch(snapshot)),
         )
-
-
-class ExperienceMeter:
-    """Measures the transitions of this node's own environments. It runs in the learner thread.
-
-    The typical reward is a median, so a rare large reward doesn't raise it.
-    """
-
-    def __init__(self) -> None:
-        self.is_enabled = False  # A node that is alone has no peer to compare with, and saves the time.
-        self._rewards: deque[float] = deque(maxlen=REWARDS_KEPT)
-        self._new_rewards = 0
-        self._largest_reward = 0.0
-        self._observation = 0.0
-
-    def add(self, rewards: NDArray[Any], observations: NDArray[Any]) -> None:
-        if not self.is_enabled:
-            return
-        sizes = np.abs(rewards[rewards != 0.0][-REWARDS_KEPT:]).tolist()
-        self._rewards.extend(sizes)
-        self._new_rewards += len(sizes)
-        self._largest_reward = max(self._largest_reward, bounded(max(sizes, default=0.0)))
-        if observations.dtype.kind == "f":  # Pixels are bounded.
-            size = max(float(observations.max(initial=0.0)), -float(observations.min(initial=0.0)))
-            self._observation = max(self._observation, bounded(size))
-
-    def take(self) -> Magnitudes:
-        """Returns the magnitudes since the last call. The reward is 0 until there are enough new rewards."""
-        reward = 0.0
-        if self._new_rewards >= REWARDS_MIN:
-            self._new_rewards = 0
-            reward = bounded(sorted(self._rewards)[len(self._rewards) // 2])
-        magnitudes = Magnitudes(reward=reward, largest_reward=self._largest_reward, observation=self._observation)
-        self._largest_reward = 0.0
-        self._observation = 0.0
-        return magnitudes
-
-    def forget(self) -> None:
-        """Drops the transitions so far, so that they don't count against this node twice."""
-        self._rewards.clear()
-        self._new_rewards = 0
-        self._largest_reward = 0.0
-        self._observation = 0.0

@@ -70,6 +70,7 @@ class PeerProcessState:
     update_period_s: float = 0.0  # a running mean; 0.0 until it is known
     mixed_version: int = -1  # the peer's highest version in an exchange with this node
     own_mixed_version: int = -1  # this node's version in the last exchange with the peer
+    was_dead: bool = False  # whether the peer has counted as dead since that exchange
     averaged_at: float = -math.inf  # the time of the last exchange with this node
     averaged_at_update: float = -math.inf  # the number of this node's updates at that time
     averaging_s: float = 0.0  # the duration of that exchange
@@ -146,6 +147,7 @@ class Member(PeerProcessState):
             version=0 if self.run_id else self.reported_state.version,
             episodes=self.reported_state.progress.episodes,
             standing=self.reported_state.standing,
+            extremes=self.reported_state.progress.extremes,
         )
 
 

@@ -143,6 +143,16 @@ class EpisodeMeans(NamedTuple):
 NO_EPISODES = EpisodeMeans()
 
 
+class Extremes(NamedTuple):
+    """The largest absolute values that the environments of a process have returned; see ``extremes``."""
+
+    reward: Magnitude = 0.0
+    observation: Magnitude = 0.0  # the largest element of any observation
+
+
+NO_EXTREMES = Extremes()
+
+
 class ProcessProgress(NamedTuple):
     """The model updates and env_steps that a node's current process has made, and statistics of its last episodes."""
 
@@ -150,6 +160,7 @@ class ProcessProgress(NamedTuple):
     env_steps: Count = 0
     episodes: EpisodeMeans = NO_EPISODES
     learns: bool = True  # False if the node only collects transitions; it then doesn't average.
+    extremes: Extremes = NO_EXTREMES
 
 
 NO_PROGRESS = ProcessProgress()
@@ -159,12 +170,9 @@ class Magnitudes(NamedTuple):
     """The sizes by which ``plausibility`` compares a node with the others. A size that is not measured is 0."""
 
     learning_rate: Magnitude = 0.0  # without the factor for the number of nodes
-    reward: Magnitude = 0.0  # the median of the absolute values of recent non-zero rewards
-    largest_reward: Magnitude = 0.0  # the largest absolute value of a reward; it affects only this node's vote
-    observation: Magnitude = 0.0  # the largest absolute value of an element
     step: Magnitude = 0.0  # the root mean square of the change that one local update makes to the parameters
     parameters: Magnitude = 0.0  # the root mean square of the trainable parameters
-    statistics: Magnitude = 0.0  # the root mean square of the running statistics
+    statistics: Magnitude = 0.0  # the root mean square of running statistics, as in batch normalisation
 
 
 NO_MAGNITUDES = Magnitudes()
@@ -179,6 +187,7 @@ class VerdictState(StrEnum):
     OUTVOTED = "outvoted"
     REPAIRED = "repaired"
     ENDED = "ended"
+    UNUSUAL = "unusual"  # This is only a notice for the user, and never part of a ``Standing``; see ``extremes``.
 
     @property
     def is_repair(self) -> bool:
@@ -189,7 +198,7 @@ class Verdict(NamedTuple):
     """Says whether a process is like the other nodes, and gives the evidence if it is or was not."""
 
     state: VerdictState = VerdictState.PLAUSIBLE
-    magnitude: Word = ""  # a field of ``Magnitudes``
+    magnitude: Word = ""  # a field of ``Magnitudes`` or ``Extremes``
     value: Magnitude = 0.0
     usual: Magnitude = 0.0  # the largest value of the nodes that have voted against it
     strikes: Count = 0  # the number of repairs since its last healthy spell
@@ -198,7 +207,7 @@ class Verdict(NamedTuple):
     @property
     def is_trusted(self) -> bool:
         """Whether the node may average."""
-        return self.state in (VerdictState.PLAUSIBLE, VerdictState.REPAIRED)
+        return self.state in (VerdictState.PLAUSIBLE, VerdictState.REPAIRED, VerdictState.UNUSUAL)
 
     @property
     def is_faulty(self) -> bool:
@@ -228,13 +237,14 @@ class ProcessEntry(NamedTuple):
     incarnation: Count
     env_steps: Count
     # The time since the process's last known message, in tenths of a second, rounded up at every hop. ``phase``,
-    # ``version``, ``episodes`` and ``standing`` are from that message.
+    # ``version``, ``episodes``, ``standing`` and ``extremes`` are from that message.
     age: Annotated[int, Field(ge=0, le=AGE_UNKNOWN)] = AGE_UNKNOWN
     phase: Word = "waiting"
     version: Count = 0  # the model's version while the process waits for the run to start, else 0
     episodes: EpisodeMeans = NO_EPISODES
     earlier_env_steps: Count = 0  # the total env_steps of the rank's processes with lower incarnations
     standing: Standing = NO_STANDING
+    extremes: Extremes = NO_EXTREMES
 
     @property
     def total_env_steps(self) -> int:

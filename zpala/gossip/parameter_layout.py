@@ -27,6 +27,9 @@ class ParameterLayout:
     # The tensors before this offset are running statistics. They are averaged, too, but don't count
     # for norms and distances, because their magnitude differs from that of parameters.
     trainable_from: int = 0
+    # False for the sums of an observation normaliser. They grow with the steps and with every new state, so
+    # ``plausibility`` must not compare them.
+    compares_statistics: bool = True
 
     @property
     def nbytes(self) -> int:

@@ -238,6 +238,7 @@ class PartnerSelector:
         member.averaged_at_update = self._node.progress.updates
         member.strikes = 0
         member.own_mixed_version = exchange.version
+        member.was_dead = False
         if exchange.final:
             self._node.members.record_final_exchange(member, exchange.distance)
         if exchange.peer_version > member.mixed_version:

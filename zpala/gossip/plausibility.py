@@ -14,6 +14,8 @@ process table relays each node's largest magnitudes and its ``Verdict``, so all 
 In a tie, the node's own past decides: after a sudden jump, it copies a peer's state. A tie never ends a node.
 Neither does a value that may follow the node's own step count, before the majority has made as many steps.
 
+Only the learning rate and the model are evidence. Rewards and observations are not; see ``extremes``.
+
 Two healthy models may also be too far apart to average, after a sleep or a partition. ``UsualDistance`` applies the
 rule to the distance of an exchange. The outdated side then copies the other, without a strike.
 """
@@ -23,31 +25,30 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from zpala.errors import ExitCode
+from zpala.gossip.extremes import find_record, has_seen_similar
 from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.magnitudes import largest
 from zpala.gossip.membership import LocalNodeState
-from zpala.gossip.messages import NO_MAGNITUDES, UNKNOWN_RETURN, Magnitudes, Standing, Verdict, VerdictState
+from zpala.gossip.messages import (
+    NO_MAGNITUDES,
+    UNKNOWN_RETURN,
+    Extremes,
+    Magnitudes,
+    ProcessEntry,
+    Standing,
+    Verdict,
+    VerdictState,
+)
 from zpala.gossip.phases import EXITING, Phase
 from zpala.gossip.protocol_arguments import PriorTraining
 
 # A magnitude is far above another if it exceeds it by this factor. The first that does is named as the evidence.
-FACTORS = Magnitudes(
-    learning_rate=10.0,
-    reward=100.0,
-    largest_reward=math.inf,
-    observation=100.0,
-    step=10.0,
-    parameters=10.0,
-    statistics=100.0,
-)
-# A node accepts a typical reward of up to this multiple of its own largest reward. Its median needs hundreds of rewards
-# to follow a curriculum, so it would otherwise outvote a faster node.
-OWN_REWARD_FACTOR = 2.0
-# The environments are the source of these magnitudes, so a peer needs ``CONFIRMING_ENV_STEPS`` to show a change.
-OF_ENVIRONMENTS = ("reward", "observation")
+FACTORS = Magnitudes(learning_rate=10.0, step=10.0, parameters=10.0, statistics=100.0)
+# A value that follows a node's own step count ends it only after its peers have made this many more env_steps.
 CONFIRMING_ENV_STEPS = 512
 # Models that have been trained apart may differ in these magnitudes, so they cause no dispute.
 OF_MODELS = ("step", "parameters", "statistics")
@@ -57,8 +58,6 @@ STEP_FLOOR = 0.005
 SENIORITY = 10
 STRIKES_MAX = 3
 HEALTHY_UPDATES = 200  # A node's strikes expire after this many updates without another.
-# A node that has left still votes for this many ``dead_s``. Otherwise stopping a run would clear a suspected node.
-LEFT_VOTES_FACTOR = 6
 
 DISTANCE_FACTOR = 5.0  # Two models are far apart at this multiple of the usual distance.
 DISTANCES_KEPT = 16
@@ -66,17 +65,23 @@ FIRST_DISTANCE = 0.02  # The usual distance before the first exchange.
 # A model is behind if the other has made this many times more updates since they last met, and at least the minimum.
 BEHIND_FACTOR = 5
 BEHIND_UPDATES_MIN = 32
+# After an absence, this factor is enough. The updates that a waking node may make before it reconnects don't count.
+ABSENT_FACTOR = 2
+WAKING_UPDATES = 16
 UNRELATED_DISTANCE = 0.5  # Beyond this relative distance, the average of two models may be worse than both.
 DISTANCE = "distance"  # The ``Verdict.magnitude`` of a node whose model was outdated at the end of the run.
 
 _DESCRIPTIONS = {
     "learning_rate": "its learning rate is",
-    "reward": "its typical reward has the size",
-    "observation": "an observation has the size",
     "step": "an update has changed its parameters by",
     "parameters": "its parameters have the size",
     "statistics": "its running statistics have the size",
 }
+_NOTICES = {
+    "reward": "its episodes don't count for the run's return and targets, and it doesn't evaluate",
+    "observation": "such observations stay out of the running statistics",
+}
+_SWITCH = "The setting gossip.voting=false turns this check off"
 _CONSEQUENCES = {
     VerdictState.SUSPECTED: ("is suspected of a fault", "It doesn't average or write checkpoints"),
     VerdictState.DISPUTED: ("is unlike its peers", "No majority says which side is right, so it doesn't average"),
@@ -90,11 +95,17 @@ def describe(name: str, verdict: Verdict) -> str:
     """Returns the verdict on the node ``name`` for the user: the evidence, and what was done. It has no full stop."""
     if verdict.state is VerdictState.PLAUSIBLE:
         return ""
+    if verdict.state is VerdictState.UNUSUAL:
+        return (
+            f"{name} has seen {verdict.magnitude}s of size {verdict.value:.3g}, and the other nodes at most "
+            f"{verdict.usual:.3g}. That is a discovery, or a different simulator. All steps are used, but until a peer "
+            f"sees similar values, {_NOTICES[verdict.magnitude]}. {_SWITCH}"
+        )
     if verdict.magnitude not in _DESCRIPTIONS:
         return f"{name} had an outdated model at the end of the run, and was left out of the final average"
     finding, consequence = _CONSEQUENCES[verdict.state]
     evidence = f"{_DESCRIPTIONS[verdict.magnitude]} {verdict.value:.3g}, against at most {verdict.usual:.3g} elsewhere"
-    return f"{name} {finding}: {evidence}. {consequence}"
+    return f"{name} {finding}: {evidence}. {consequence}. {_SWITCH}"
 
 
 class Voter(NamedTuple):
@@ -120,41 +131,41 @@ class Evidence(NamedTuple):
         return 2 * len(self.against) > self.nodes
 
 
-def _reference(peaks: Magnitudes, index: int) -> float:
+def _tolerated(peaks: Magnitudes, index: int) -> float:
+    """Returns the largest value of a magnitude that is not far above ``peaks``."""
     if peaks[index] and Magnitudes._fields[index] == "step":
-        return max(peaks.step, STEP_FLOOR * peaks.parameters)
-    return peaks[index]
-
-
-def _tolerated(voter: Voter, index: int) -> float:
-    """Returns the largest value of a magnitude that ``voter`` doesn't vote against."""
-    tolerated: float = FACTORS[index] * _reference(voter.peaks, index)
-    if Magnitudes._fields[index] == "reward":
-        return max(tolerated, OWN_REWARD_FACTOR * voter.peaks.largest_reward)
+        return FACTORS.step * max(peaks.step, STEP_FLOOR * peaks.parameters)
+    tolerated: float = FACTORS[index] * peaks[index]
     return tolerated
 
 
 def _limit(voters: list[Voter], index: int) -> float:
     """Returns the largest value of a magnitude that is plausible if all ``voters`` vote; 0 if none has shown one."""
-    limits = [_tolerated(voter, index) for voter in voters if voter.peaks[index]]
+    limits = [_tolerated(voter.peaks, index) for voter in voters if voter.peaks[index]]
     return statistics.median_low(limits) if limits else 0.0
 
 
 def find_evidence(values: Magnitudes, past: Magnitudes, experience: int, voters: list[Voter]) -> list[Evidence]:
     """Applies the rule to a node's new ``values``. ``past`` has its largest plausible ones. A 0 is no measurement."""
     evidence = []
-    for index, (magnitude, value, factor) in enumerate(zip(Magnitudes._fields, values, FACTORS, strict=True)):
+    for index, (magnitude, value) in enumerate(zip(Magnitudes._fields, values, strict=True)):
         if not value:
             continue
-        is_sudden = 0.0 < factor * _reference(past, index) < value
+        is_sudden = 0.0 < _tolerated(past, index) < value
         voting = [voter for voter in voters if is_sudden or SENIORITY * voter.experience >= experience]
         voting = [voter for voter in voting if voter.peaks[index]]
-        against = [voter for voter in voting if _tolerated(voter, index) < value]
+        against = [voter for voter in voting if _tolerated(voter.peaks, index) < value]
         nodes = len(voting) + 1
         if 2 * len(against) >= nodes:
             usual = max(voter.peaks[index] for voter in against)
             evidence.append(Evidence(magnitude, value, usual, against, nodes, is_sudden))
     return evidence
+
+
+def _grown(entry: ProcessEntry, version: int) -> Voter:
+    """Returns the vote of a checkpoint on one of ``version``, whose sizes may have grown with every further update."""
+    growth = max(1.0, version / max(1, entry.version))
+    return Voter(entry.rank, Magnitudes._make(growth * peak for peak in entry.standing.peaks), entry.version)
 
 
 class Plausibility:
@@ -163,11 +174,11 @@ class Plausibility:
     def __init__(
         self, node: LocalNodeState, detector: FailureDetector, history: PriorTraining, *, shares_schedule: bool
     ) -> None:
-        self.verdicts: dict[int, Verdict] = {}  # the verdict on each rank that has one, including this node's
+        self.verdicts: list[tuple[int, Verdict]] = []  # the notices and verdicts of all ranks, including this node's
         self._node = node
         self._detector = detector
         # A fast node may reach a new phase of a curriculum or schedule first, which changes these magnitudes.
-        self._of_progress = (*OF_ENVIRONMENTS, "statistics", *(() if shares_schedule else ("learning_rate",)))
+        self._of_progress = ("statistics",) if shares_schedule else ("statistics", "learning_rate")
         self._onset_env_steps = 0  # this node's env_steps when it was last suspected without having a strike
         self._accepted = NO_MAGNITUDES  # the largest values that were plausible
         self._pending = history.magnitudes  # the largest values since then
@@ -183,6 +194,7 @@ class Plausibility:
         self._suspected_at = 0.0
         self._env_steps_then: dict[int, int] = {}  # each voter's env_steps when the suspicion began
         self._logged: dict[int, tuple[int, int, bool, bool]] = {}
+        self._unusual_since: dict[tuple[int, str], float] = {}  # by rank and field; infinite once it has been logged
         self._set(self._record)
 
     @property
@@ -202,7 +214,7 @@ class Plausibility:
         node = self._node
         verdict = node.standing.verdict
         is_final = verdict.state is VerdictState.ENDED or verdict.magnitude == DISTANCE
-        if is_final or node.phase in EXITING or not node.settings.enabled:
+        if is_final or node.phase in EXITING or not (node.settings.enabled and node.settings.voting):
             return
         if node.phase is Phase.WAITING:
             self._judge_checkpoint(now)
@@ -220,24 +232,24 @@ class Plausibility:
             self._pursue((decisive or tied)[0], voters, now)
 
     def _voters(self, now: float) -> list[Voter]:
-        """Returns the other live nodes, and those that have just left. An outvoted node has no vote."""
-        node = self._node
-        live = {entry.rank for entry in self._detector.live(node.in_run(), now)}
-        left_since = now - LEFT_VOTES_FACTOR * node.settings.dead_s
+        """Returns the present nodes that are not outvoted.
+
+        A new reward or state may cause a large step. So a peer votes on steps only if it has seen similar ones.
+        """
         voters = []
-        for rank, process in self._detector.processes.items():
-            entry = process.entry
-            has_just_left = entry.phase in EXITING and process.heard_at > left_since
-            is_outvoted = entry.standing.verdict.state in (VerdictState.OUTVOTED, VerdictState.ENDED)
-            if (rank in live or has_just_left) and not is_outvoted:
-                voters.append(Voter(rank, entry.standing.peaks, entry.env_steps))
+        for entry in self._detector.present(self._node.in_run(), now):
+            peaks, verdict = entry.standing
+            if not has_seen_similar(entry.extremes, self._node.progress.extremes):
+                peaks = peaks._replace(step=0.0)
+            if verdict.state not in (VerdictState.OUTVOTED, VerdictState.ENDED):
+                voters.append(Voter(entry.rank, peaks, entry.env_steps))
         return voters
 
     def _judge_checkpoint(self, now: float) -> None:
         """Suspects this waiting node if its model is unlike the other nodes' checkpoints, so that it doesn't lead."""
         node = self._node
         waiting = [entry for entry in self._detector.live(node.members, now) if entry.phase == Phase.WAITING]
-        voters = [Voter(entry.rank, entry.standing.peaks, entry.version) for entry in waiting]
+        voters = [_grown(entry, node.version) for entry in waiting]
         if found := find_evidence(self._pending, NO_MAGNITUDES, node.version, voters):
             if node.standing.verdict.is_trusted:
                 text = describe("the checkpoint of this node", self._verdict(VerdictState.OUTVOTED, found[0]))
@@ -290,13 +302,12 @@ class Plausibility:
 
     def _is_confirmed(self, evidence: Evidence) -> bool:
         """Returns whether enough of the nodes that vote against this one have trained on since the suspicion began."""
-        env_steps_min = CONFIRMING_ENV_STEPS if evidence.magnitude in OF_ENVIRONMENTS else 1
         # An earlier report may have been under way when all nodes changed.
         heard_at_min = self._suspected_at + self._node.settings.suspect_s
         confirming = [
             voter
             for voter in evidence.against
-            if voter.experience - self._env_steps_then.get(voter.rank, 0) >= env_steps_min
+            if voter.experience > self._env_steps_then.get(voter.rank, 0)
             and self._detector.processes[voter.rank].heard_at >= heard_at_min
         ]
         needed = evidence.nodes // 2 + 1 if evidence.has_majority else len(evidence.against)
@@ -341,18 +352,30 @@ class Plausibility:
         """Keeps this node out of the final averaging, because its model is outdated and it is too late for a copy."""
         self._set(self._record._replace(state=VerdictState.DISPUTED, magnitude=DISTANCE))
 
-    def collect_verdicts(self) -> None:
+    def _collect_notices(self, now: float) -> Iterator[tuple[int, Verdict]]:
+        """Yields the notices of unusual values. Each is logged once, if it outlasts the delay of the peers' reports."""
+        node = self._node
+        for field in Extremes._fields:
+            record = find_record(field, node, self._detector, now)
+            if record.unusual_rank is not None and record.rank < len(node.hosts):
+                notice = Verdict(VerdictState.UNUSUAL, field, record.value, record.usual)
+                if now - self._unusual_since.setdefault((record.rank, field), now) >= node.settings.suspect_s:
+                    self._unusual_since[record.rank, field] = math.inf
+                    node.out.log("warning", describe(node.hosts[record.rank].name, notice))
+                yield record.rank, notice
+
+    def collect_verdicts(self, now: float) -> None:
         """Updates ``verdicts`` from the process table, and logs each new one.
 
         Of a node's repairs, only the first three and every hundredth are logged.
         """
         node = self._node
+        self.verdicts = list(self._collect_notices(now))
         for rank, process in self._detector.processes.items():
             verdict = node.standing.verdict if rank == node.rank else process.entry.standing.verdict
             if verdict.state is VerdictState.PLAUSIBLE or rank >= len(node.hosts):
-                self.verdicts.pop(rank, None)
                 continue
-            self.verdicts[rank] = verdict
+            self.verdicts.append((rank, verdict))
             if verdict.state is VerdictState.SUSPECTED and verdict.repairs:  # No heartbeat may have shown the repair.
                 verdict = verdict._replace(state=VerdictState.REPAIRED)
             is_told_elsewhere = rank == node.rank and (not node.active or verdict.state is VerdictState.ENDED)
@@ -378,11 +401,13 @@ class ExchangeSide(NamedTuple):
     model_return: float = UNKNOWN_RETURN  # see ``LocalNodeState.model_return``
 
 
-def outdated_side(distance: float, first: ExchangeSide, second: ExchangeSide) -> ExchangeSide | None:
+def outdated_side(
+    distance: float, first: ExchangeSide, second: ExchangeSide, *, was_absent: bool = False
+) -> ExchangeSide | None:
     """Returns the side that must copy the other's state, or None if the two may average.
 
     Two sides that have both learned are averaged even if they are far apart, unless their models are unrelated. Then
-    the side with the lower return yields.
+    the side with the lower return yields. ``was_absent`` says that one has counted as dead since they last averaged.
     """
     if distance <= DISTANCE_FACTOR * max(first.usual_distance, second.usual_distance):
         return None
@@ -393,8 +418,10 @@ def outdated_side(distance: float, first: ExchangeSide, second: ExchangeSide) ->
     slower, faster = sorted((first, second), key=lambda side: side.new_updates)
     if faster.new_updates >= max(BEHIND_UPDATES_MIN, BEHIND_FACTOR * slower.new_updates):
         return slower
-    worse = min(first, second, key=lambda side: (side.model_return, side.version, -side.rank))
-    return worse if is_unrelated else None
+    if is_unrelated:
+        return min(first, second, key=lambda side: (side.model_return, side.version, -side.rank))
+    comparable_updates = max(slower.new_updates, ABSENT_FACTOR * (slower.new_updates - WAKING_UPDATES))
+    return slower if was_absent and faster.new_updates > comparable_updates else None
 
 
 class UsualDistance:

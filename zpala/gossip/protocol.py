@@ -173,7 +173,7 @@ class Protocol:
             peers=tuple(peers[: m.ENTRIES_SENT_MAX]),
             isolation=self._isolation,
             returns=self._returns,
-            verdicts=tuple(self._plausibility.verdicts.items())[: m.ENTRIES_SENT_MAX],
+            verdicts=tuple(self._plausibility.verdicts)[: m.ENTRIES_SENT_MAX],
         )
 
     def metrics(self) -> Counter[str]:
@@ -544,6 +544,7 @@ class Protocol:
             )
             if not only_deltas_added:
                 self._partners.pacing.has_new_snapshot = True
+            node.progress = node.progress._replace(extremes=published.progress.extremes)  # They excuse a large step.
             self._measure(published, buffer, now)
             self._shadow.publish(buffer, published.version, published.applied_through)
             node.version = node.published_version = published.version

@@ -49,6 +49,11 @@ class GossipSettings(BaseModel):
     dead_s: float = Field(
         5.0, gt=0, description=("Silence after which a peer counts as dead. Increase it for networks that often pause.")
     )
+    voting: bool = Field(
+        True,
+        description="Compare each node with the others, to outvote a faulty model and to report unusual rewards and "
+        "observations. Without it, only parameters that are not finite are rejected.",
+    )
     max_share: float = Field(
         0.05,
         gt=0,
@@ -58,8 +63,12 @@ class GossipSettings(BaseModel):
     )
 
     def config_fingerprint(self) -> dict[str, str]:
-        """Returns the timeouts, which must be equal on all nodes, because each node derives its peers' from its own."""
-        return {"gossip.dead_s": f"{self.dead_s:g}", "gossip.exchange_timeout_s": f"{self.exchange_timeout_s:g}"}
+        """Returns the settings that must be equal on all nodes, because each node assumes its own for its peers."""
+        return {
+            "gossip.dead_s": f"{self.dead_s:g}",
+            "gossip.exchange_timeout_s": f"{self.exchange_timeout_s:g}",
+            "gossip.voting": str(self.voting).lower(),
+        }
 
     @property
     def heartbeat_s(self) -> float:

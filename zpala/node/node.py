@@ -493,8 +493,9 @@ class Node:
         if self._saver.last != self._announced:
             self._announced = self._saver.last
             self._callbacks.call("on_checkpoint", self._announced)
-        self._evaluations.judged(self._connection.view.verdict, self._progress.cluster_env_steps)
-        self._evaluations.updated(self._progress.cluster_env_steps, self._connection.view.lowest_rank)
+        view = self._connection.view
+        self._evaluations.judged(view.verdict, has_unusual_rewards=view.has_unusual_rewards)
+        self._evaluations.updated(self._progress.cluster_env_steps, view.lowest_rank)
         # A row of metrics has room for one evaluation, so results would queue up if rows were less frequent.
         if self._evaluations.has_result:
             self.report.request_row()
@@ -550,13 +551,10 @@ class Node:
         # A resumed node that has missed the end still has its old model, which must not count as the run's final one.
         has_missed_end = self._connection.drained == END_MISSED
         verdict = self._connection.view.verdict
-        self._evaluations.judged(verdict, self._progress.cluster_env_steps)
-        if verdict.is_faulty:
-            _log.warning("this node writes no final checkpoint, because its model may be broken")
-            saver.wait()
-        elif has_progress and not has_missed_end:
-            saver.finish(reason)
-            if not saver.failed:
+        self._evaluations.judged(verdict, has_unusual_rewards=self._connection.view.has_unusual_rewards)
+        if has_progress and not has_missed_end:
+            saver.finish(reason, is_suspected=verdict.is_faulty)
+            if not saver.failed and not verdict.is_faulty:
                 self._call_back(self._callbacks.call, "on_checkpoint", saver.last)
         self._collector.log_last_steps()
         self._call_back(self._callbacks.call, "on_run_end", reason.value)

@@ -21,7 +21,6 @@ from zpala.runs.directory import node_directories, read_facts
 from zpala.runs.manifest import Manifest, read_revisions
 from zpala.runs.metrics_log import CONTROLLER_METRICS, EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, read_rows
 from zpala.runs.rendezvous import started_runs
-from zpala.runs.retraction import Retraction
 from zpala.system.paths import decode_text
 from zpala.system.user_code.file_importer import file_label
 
@@ -184,7 +183,7 @@ def read_runs(paths: Sequence[Path], labels: Sequence[str] = ()) -> list[RunCurv
 def read_run(run: Path, whole_path: bool = False) -> RunCurves:
     """Reads one run directory, or raises RunDirectoryError if no node has logged a step."""
     nodes = node_directories(run)
-    logged = _without_wrong_returns({node: rows for node in nodes if (rows := _training_rows(node))})
+    logged = {node: rows for node in nodes if (rows := _training_rows(node))}
     curves = tuple(curve(node.name, rows) for node, rows in logged.items())
     if not curves:
         raise RunDirectoryError(
@@ -212,31 +211,6 @@ def read_run(run: Path, whole_path: bool = False) -> RunCurves:
         directories=tuple(nodes),
         node_count=max(_trained_nodes(curves), read_facts(run).nodes) or len(host_lines) or len(curves),
     )
-
-
-def _without_wrong_returns(logged: Mapping[Path, list[Row]]) -> Mapping[Path, list[Row]]:
-    """Removes the returns of nodes with implausible rewards from the run's curves, unless there are no other nodes.
-
-    Until the verdict, every node's mean over all nodes has included these returns. So the other nodes' own returns
-    replace it.
-    """
-    retractions = {node: Retraction.read(node) for node in logged}
-    faulty = [node for node, retraction in retractions.items() if retraction.covers(0)]
-    if len(faulty) in (0, len(logged)):
-        return logged
-    corrected: dict[Path, list[Row]] = {node: [] for node in logged}
-    for node, rows in logged.items():
-        for row in rows:
-            kept = {name: value for name, value in row.items() if name != CLUSTER_RETURN}
-            if node not in faulty and NODE_RETURN in row:
-                kept[CLUSTER_RETURN] = row[NODE_RETURN]
-            evaluated_at = row.get(EVAL_ENV_STEPS)
-            if isinstance(evaluated_at, int | float) and retractions[node].covers(evaluated_at):
-                kept = {name: value for name, value in kept.items() if not name.startswith(EVAL)}
-            if node in faulty:
-                kept = {name: value for name, value in kept.items() if not name.startswith(CONTROLLER_METRICS)}
-            corrected[node].append(kept)
-    return corrected
 
 
 def _trained_nodes(curves: Sequence[Curve]) -> int:

@@ -6,9 +6,10 @@
                             without the files for resuming
     checkpoints/final-N/    the model of a finished run with the budget N, after that run was extended
     checkpoints/best-N/     the best model at N env_steps, after the task or the score metric has changed
+    checkpoints/suspected-N/  the last state of a node that ended at N env_steps while it was suspected of a fault
 
-Older numbered checkpoints are kept at growing intervals, see ``retention``. The folders final-N and best-N form the
-*archive*, which zpala never deletes.
+Older numbered checkpoints are kept at growing intervals, see ``retention``. The folders with a number N form
+the *archive*, which zpala never deletes.
 
 Each of these folders holds:
 
@@ -32,6 +33,7 @@ the one before it is used.
 
 from __future__ import annotations
 
+import itertools
 import json
 import logging
 import os
@@ -58,14 +60,14 @@ from zpala.gossip.messages import FINISH_REASONS
 from zpala.runs.directory import FORMAT_VERSION, REPLAY_FILE, check_format
 from zpala.runs.model_ranking import best_of
 from zpala.runs.retention import DEFAULT_LIMIT, NEWEST, retained
-from zpala.runs.retraction import Retraction
 from zpala.system.paths import file_digest, flush_to_disk
 from zpala.version import __version__
 
 FINAL = "final"
 BEST = "best"
+SUSPECTED = "suspected"
 EVALUATION = "evaluation.json"  # the output of ``zpala eval --json``, beside the evaluated model
-ARCHIVED = rf"({FINAL}|{BEST})-[0-9]{{1,19}}(-[0-9]{{1,6}})?"  # the pattern of the names in the archive
+ARCHIVED = rf"({FINAL}|{BEST}|{SUSPECTED})-[0-9]{{1,19}}(-[0-9]{{1,6}})?"  # the pattern of the names in the archive
 _NEXT_BEST = "next_best"  # holds the best model while the folder ``BEST`` is rewritten
 _OWN_FOLDERS = rf"[0-9]+|{FINAL}|{BEST}|{_NEXT_BEST}|{ARCHIVED}"
 _UNFINISHED = "checksums.unfinished"  # the name of checksums.json while a checkpoint is written or removed
@@ -150,7 +152,7 @@ class Checkpoint(CheckpointContent):
 class CheckpointFolder:
     """Writes and removes the checkpoints of one node. Only one thread may write at a time.
 
-    It keeps ``limit`` checkpoints besides "best" and the archived final-N and best-N. The methods may raise OSError.
+    It keeps ``limit`` checkpoints besides "best" and the archive. The methods may raise OSError.
     """
 
     def __init__(self, path: Path, node: str, limit: int = DEFAULT_LIMIT) -> None:
@@ -190,6 +192,14 @@ class CheckpointFolder:
             _add_replay(target, content.replay)
         self._remove_older_replays()
         self._remove_superseded()
+        return target
+
+    def write_suspected(self, content: CheckpointContent) -> Path:
+        """Writes a checkpoint whose model may be broken into the archive, and returns its folder."""
+        name = f"{SUSPECTED}-{content.state['cluster_env_steps']}"
+        target = next(path for path in self._archive_paths(name) if not is_checkpoint(path))
+        with _creating(target):
+            _write_files(target, content, self._node, allow_partial=True)
         return target
 
     def write_model(self, content: CheckpointContent) -> Path:
@@ -250,16 +260,17 @@ class CheckpointFolder:
 
         The replay buffer is left out. Nothing is copied if such a folder has the same model already.
         """
-        name = f"{source.name}-{number}"
-        target = self._path / name
-        copies = 1
-        while is_checkpoint(target):
+        for target in self._archive_paths(f"{source.name}-{number}"):
+            if not is_checkpoint(target):
+                break
             if _model_digest(target) == _model_digest(source):
                 return
-            copies += 1
-            target = self._path / f"{name}-{copies}"
         _copy(source, target, without=(REPLAY_FILE, _REPLAY_DIGEST))
         _log.info("%s is kept in %s", description, target)
+
+    def _archive_paths(self, name: str) -> Iterator[Path]:
+        yield self._path / name
+        yield from (self._path / f"{name}-{copy}" for copy in itertools.count(2))
 
     def _next_name(self) -> str:
         numbers = [int(path.name) for path in self._path.glob("[0-9]*") if path.name.isdecimal()]
@@ -302,7 +313,7 @@ def checkpoint_paths(folder: Path) -> list[Path]:
 
 
 def archived_paths(folder: Path) -> list[Path]:
-    """Returns the checkpoints final-N and best-N in ``folder``, which keep results from before the run was resumed."""
+    """Returns the checkpoints final-N, best-N and suspected-N in ``folder``."""
     return sorted(path for path in folder.glob("*-*") if re.fullmatch(ARCHIVED, path.name) and is_checkpoint(path))
 
 
@@ -336,7 +347,7 @@ def best_checkpoint(nodes: Iterable[Path], measure: ScoreMetric | None = None, l
 
     Only models that were evaluated in the same environment as the checkpoint ``like`` are ranked; see
     ``Manifest.evaluation_task``. ``like`` defaults to the newest checkpoint. ``measure`` is the ranking metric, by
-    default the ``run.best_by`` of ``like``. Evaluations that their node has retracted don't count.
+    default the ``run.best_by`` of ``like``.
     """
     folders = [node / "checkpoints" for node in nodes]
     paths = [path for folder in folders for path in (_best_in(folder), *checkpoint_paths(folder))]
@@ -348,7 +359,6 @@ def best_checkpoint(nodes: Iterable[Path], measure: ScoreMetric | None = None, l
         path: score["outcomes"]
         for path, state in states.items()
         if state.evaluation_task == newest.evaluation_task and (score := evaluated_score(path))
-        if not Retraction.read(path.parents[1]).covers(state.cluster_env_steps)
     }
     return best_of(evaluations, measure or parse_measure(newest.best_by))
 
@@ -444,6 +454,11 @@ def load_checkpoint(directory: Path, *, complete: bool = False) -> Checkpoint:
         return checkpoint
     if errors:
         raise errors[0]
+    for path in archived_paths(directory / "checkpoints"):
+        if path.name.startswith(SUSPECTED):
+            raise RunDirectoryError(
+                f"{directory}: its only model was suspected of a fault. To use it anyway, name its folder: {path}"
+            )
     raise RunDirectoryError(
         f"{directory / 'checkpoints'}: no checkpoint yet. "
         "A node saves one every run.checkpoint_interval_s seconds and when it ends. "

@@ -49,6 +49,7 @@ _LOCAL_SETTINGS = (
     "gossip.wait_for",
     "gossip.start_timeout_s",
     "gossip.require_first_node",
+    "gossip.voting",
 )
 _CONTROLLER = ("controller", "compare_only", "max_correction")
 # These settings of the environment don't affect the result of an action, so earlier transitions stay valid.

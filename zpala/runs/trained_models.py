@@ -15,7 +15,7 @@ from zpala.config.sections import Config, RunConfig
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import ConfigError, RunDirectoryError, list_names
 from zpala.gossip.messages import FINISH_REASONS, VerdictState
-from zpala.gossip.plausibility import DISTANCE_FACTOR, FACTORS, FIRST_DISTANCE
+from zpala.gossip.plausibility import DISTANCE_FACTOR, FIRST_DISTANCE
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.absent_nodes import absent_hosts, best_elsewhere, has_seen_end, listed_hosts, run_ids
 from zpala.runs.checkpoints import (
@@ -24,7 +24,6 @@ from zpala.runs.checkpoints import (
     archived_paths,
     best_checkpoint,
     checkpoint_paths,
-    cluster_env_steps_of,
     is_checkpoint,
     load_checkpoint,
     named_folder,
@@ -35,7 +34,6 @@ from zpala.runs.directory import directory_name, node_directories
 from zpala.runs.manifest import Manifest, describe_differences, parse_manifest
 from zpala.runs.process_status import read_process_facts
 from zpala.runs.rendezvous import facts_of, started_runs
-from zpala.runs.retraction import Retraction
 from zpala.system.stdio import printable
 
 LATE_S = 600.0  # tolerated delay of a checkpoint, in addition to the wait for an update
@@ -251,12 +249,6 @@ def _best_model(run: Path, nodes: Mapping[str, Path]) -> Path:
     elsewhere = best_elsewhere(nodes.values())
     best = best_checkpoint(nodes.values())
     kept = [path for node in nodes.values() if is_checkpoint(path := node / "checkpoints" / BEST)]
-    retracted = [path for path in kept if Retraction.read(path.parents[1]).covers(cluster_env_steps_of(path))]
-    for path in retracted:
-        _log.warning("%s doesn't count as the best model, because its node had implausible rewards", path)
-    kept = [path for path in kept if path not in retracted]
-    if best is None and retracted and not (kept or elsewhere):
-        raise ConfigError(f"{run}: only a faulty node has evaluated. Leave out {BEST!r} to use the newest model.")
     if best is None and kept:
         raise ConfigError(
             f"{run}: no model has an evaluation with the run's current environment, controller, --eval-arg and "
@@ -312,32 +304,22 @@ def _describe_verdict(checkpoint: Checkpoint) -> str:
 def _describe_outliers(checkpoints: Sequence[Checkpoint]) -> list[str]:
     """Returns for each checkpoint how it is far from the majority, or "" if it isn't. Two have no majority."""
     shapes = [{name: array.shape for name, array in saved.model.items()} for saved in checkpoints]
-    if len(checkpoints) < 3 or any(shape != shapes[0] for shape in shapes):
+    is_voting = manifest_of(*checkpoints).settings.get("gossip.voting", True)
+    if len(checkpoints) < 3 or not is_voting or any(shape != shapes[0] for shape in shapes):
         return [""] * len(checkpoints)
     square_distances = np.zeros(len(checkpoints))  # from the element-wise median of the parameters
-    square_statistics = np.zeros(len(checkpoints))
     square_norm = 0.0
     for name in shapes[0]:
-        stacked = np.stack([saved.model[name].ravel() for saved in checkpoints]).astype(np.float64)
-        if name.startswith(STATISTICS):
-            square_statistics += np.square(stacked).sum(axis=1)
-        else:
+        if not name.startswith(STATISTICS):
+            stacked = np.stack([saved.model[name].ravel() for saved in checkpoints]).astype(np.float64)
             median = np.median(stacked, axis=0)
             square_distances += np.square(stacked - median).sum(axis=1)
             square_norm += float(np.square(median).sum())
     distances = np.sqrt(square_distances / (square_norm or 1.0))
-    statistics = np.sqrt(square_statistics)
-    usual_distance = np.sort(distances)[len(checkpoints) // 2]
-    usual_statistics = np.sort(statistics)[len(checkpoints) // 2]
-    reasons = []
-    for distance, size in zip(distances, statistics, strict=True):
-        if distance > DISTANCE_FACTOR * max(usual_distance, FIRST_DISTANCE):
-            reasons.append(f"its distance from the other models is {distance:.3g}, where {usual_distance:.3g} is usual")
-        elif 0.0 < FACTORS.statistics * usual_statistics < size:
-            reasons.append(f"its running statistics have the size {size:.3g}, where {usual_statistics:.3g} is usual")
-        else:
-            reasons.append("")
-    return reasons
+    usual = np.sort(distances)[len(checkpoints) // 2]
+    limit = DISTANCE_FACTOR * max(usual, FIRST_DISTANCE)
+    text = "its distance from the other models is {:.3g}, where {:.3g} is usual"
+    return [text.format(distance, usual) if distance > limit else "" for distance in distances]
 
 
 def _select_current(checkpoints: list[Checkpoint]) -> tuple[list[Checkpoint], list[str]]:

@@ -28,6 +28,39 @@ def test_before_there_are_statistics_differences_from_the_first_observation_are_
     assert normalizer(torch.tensor([[-3.0, 2.5, 1e6]])).tolist() == [[-1.0, 0.5, 0.0]]
 
 
+def deviations_after(batches: list[torch.Tensor], limit: float = np.inf) -> NDArray[np.float32]:
+    normalizer = Normalizer(3)
+    normalizer.start(data(1, 0))
+    for x in batches:
+        normalizer.observe(x, torch.ones(len(x), dtype=torch.bool), limit)
+    return (1 / normalizer.statistics()[1]).numpy()
+
+
+@pytest.mark.parametrize(("batch", "count"), [(0, 1), (1, 1), (30, 64)])
+def test_a_few_extreme_observations_leave_the_statistics_as_they_were(batch: int, count: int) -> None:
+    batches = [data(64, seed) for seed in range(40)]
+    undisturbed = deviations_after(batches)
+    batches[batch][:count] *= 1e8
+    assert deviations_after(batches) == pytest.approx(undisturbed, rel=0.05)
+
+
+@pytest.mark.parametrize(("limit", "counts"), [(np.inf, True), (1e9, True), (1e4, False)])
+def test_frequent_extreme_observations_are_new_states_unless_they_exceed_the_limit(limit: float, counts: bool) -> None:
+    batches = [data(64, seed) for seed in range(80)]
+    for x in batches[20:]:
+        x[::2, 0] = 1e6
+    expected = float(torch.cat(batches)[:, 0].std()) if counts else 1.0
+    assert deviations_after(batches, limit)[0] == pytest.approx(expected, rel=0.2 if counts else 2.0)
+
+
+def test_a_rare_state_in_a_constant_element_reaches_the_network() -> None:
+    normalizer = Normalizer(1)
+    x = torch.zeros(1000, 1)
+    x[0] = 1e4
+    normalizer.observe(x, torch.ones(1000, dtype=torch.bool))
+    assert normalizer(x[:2]).flatten().tolist() == pytest.approx([10.0, 0.0], abs=0.1)
+
+
 def test_mean_and_deviation_are_those_of_all_valid_observations() -> None:
     normalizer, seen = Normalizer(3), []
     for batch in range(200):

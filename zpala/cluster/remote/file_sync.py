@@ -29,7 +29,7 @@ OVERLAP_BYTES = 256  # The copy of an experience log is resumed only if this man
 # These files of a node's directory are fetched. Replay buffers of images are too large.
 STEPS = r"steps/[0-9]{20}-[0-9]{15}\.steps"
 GROWING = rf"metrics\.jsonl|log\.txt|tb/events\.out\.tfevents\.[\w.-]{{1,200}}|{STEPS}"
-REPLACED = r"(run|controller|verdict|evaluations|evaluators|retraction)\.json|config\.toml|manifests/[0-9]{6}\.toml"
+REPLACED = r"(run|controller|verdict|evaluations|evaluators)\.json|config\.toml|manifests/[0-9]{6}\.toml"
 CHECKPOINT = rf"checkpoints/(best|final|{ARCHIVED}|[0-9]{{6,12}})/[a-z]{{1,20}}\.(json|toml|safetensors)"
 
 

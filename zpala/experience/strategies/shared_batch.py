@@ -111,12 +111,10 @@ class SharedBatch(SharingStrategy):
     def _oldest_version(self, log: ExperienceLogId) -> float:
         return -math.inf if log == self.log and not self._peers else self.progress.learned - self.age_max
 
-    def may_postpone(self, log: ExperienceLogId, step: EncodedTransition) -> bool:
-        return step.version >= self._oldest_version(log) + self.size
-
     def _may_wait(self, stream: Stream) -> bool:
         log, _ = stream
-        return self.may_postpone(log, self.steps.streams[stream][0]) and super()._may_wait(stream)
+        oldest = self.steps.streams[stream][0]
+        return oldest.version >= self._oldest_version(log) + self.size and super()._may_wait(stream)
 
     def _count_ready(self) -> int:
         self._drop_old_steps()

@@ -270,10 +270,6 @@ class Strategy(ABC):
         """Returns already consumed transitions to prepend to each sequence in ``batch``, or None to reuse none."""
         return None
 
-    def may_postpone(self, log: ExperienceLogId, step: EncodedTransition) -> bool:
-        """Returns whether the round after this one may still learn from ``step`` of the experience ``log``."""
-        return True
-
     def take_skipped(self) -> Batch:
         """Removes and returns the transitions that a model loaded from a peer had already learned from.
 

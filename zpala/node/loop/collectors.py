@@ -69,7 +69,7 @@ class _Stepping:
         self.algorithm = updates.algorithm
         self.report = updates.report
         self.learn = updates.learn_meanwhile
-        self.meter = updates.experience
+        self.collected = updates.collected
         self.log = log
         self.progress = log.strategy.progress
         self.buffer = new_rollout(self.algorithm, log.format.spec, rows, slots)  # The pool writes into it.
@@ -130,7 +130,7 @@ class LockStepCollector(_Stepping):
         finally:
             self._log_rows()
         arrays = rollout.arrays()
-        self.meter.add(arrays["raw_rewards"][arrays["valid"]], arrays["observations"][1:])
+        self.collected(arrays["raw_rewards"][arrays["valid"]], arrays["observations"][1:])
         rollout.truncate_before_gaps()
         self.progress.open_env_steps = env_steps = rollout.valid_steps()
         self._valid_share = env_steps / rollout.valid.numel()
@@ -272,7 +272,7 @@ class AsyncCollector(_Stepping):
         slots = [n for n in finished if valid[n]]
         self.log.strategy.rest(slots, (n for n in finished if not valid[n]))
         if slots:
-            self.meter.add(arrays["raw_rewards"][0, slots], arrays["observations"][1, slots])
+            self.collected(arrays["raw_rewards"][0, slots], arrays["observations"][1, slots])
             rows = np.zeros(len(slots), np.int64)
             self.log.append(self.log.format.records(self.buffer, self._stamps, rows, np.array(slots)), is_new=True)
 

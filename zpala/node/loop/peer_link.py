@@ -29,9 +29,6 @@ class NodeGossipLink:
         self._report = updates.report
         # The progress is cached, because computing it at every step slows fast environments.
         self._reported = messages.ProcessProgress()
-        self._repairs = 0
-        if log.screen is not None:
-            log.screen.name_of = self._name_of
 
     @property
     def view(self) -> ClusterView:
@@ -79,22 +76,18 @@ class NodeGossipLink:
     def updated(self, version: int) -> None:
         self.connection.updated(version)
 
-    def _name_of(self, rank: int) -> str:
-        hosts = self.connection.protocol.hosts
-        return hosts[rank].name if rank < len(hosts) else f"rank {rank}"
-
     def _report_magnitudes(self) -> None:
-        verdict = self.view.verdict
-        self._updates.experience.is_enabled = self.view.live > 0
-        if verdict.state is messages.VerdictState.OUTVOTED or verdict.repairs != self._repairs:
-            self._repairs = verdict.repairs
-            self._updates.experience.forget()
         self.connection.measured(self._updates.take_magnitudes())
 
     def _refresh(self) -> messages.ProcessProgress:
         self._report_magnitudes()
+        updates = self._updates
+        updates.has_peers = self.view.live > 0
+        updates.algorithm.network.inputs.limit = self.view.observation_limit
         progress = self.strategy.progress
         episodes = self._report.episode_means(self.view.return_share)
-        learns = not (self._updates.lacks_steps or self.strategy.follows)
-        self._reported = messages.ProcessProgress(progress.updates, progress.env_steps, episodes, learns)
+        learns = not (updates.lacks_steps or self.strategy.follows)
+        self._reported = messages.ProcessProgress(
+            progress.updates, progress.env_steps, episodes, learns, updates.extremes
+        )
         return self._reported

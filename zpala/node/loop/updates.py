@@ -13,8 +13,9 @@ from safetensors import SafetensorError
 from safetensors.numpy import save_file
 
 from zpala.errors import ConfigError, Error, ExitCode
-from zpala.gossip.magnitudes import ExperienceMeter, bounded
-from zpala.gossip.messages import Magnitudes
+from zpala.gossip.extremes import extended
+from zpala.gossip.magnitudes import bounded
+from zpala.gossip.messages import NO_EXTREMES, Magnitudes
 from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.reporting.reward_loss_outliers import RewardLossOutlierCheck
 from zpala.rl.learning.algorithm import Algorithm, learn_from
@@ -36,7 +37,8 @@ class Updater:
         self._began_at = math.inf  # the beginning of the update that is under way
         self._lr_factor = 1.0
         self._largest_lr = 0.0  # the largest scheduled learning rate since ``take_magnitudes``
-        self.experience = ExperienceMeter()  # The collector adds this node's own transitions.
+        self.extremes = NO_EXTREMES
+        self.has_peers = False  # A node that is alone doesn't measure its ``extremes``, to save the time.
 
     @property
     def lacks_steps(self) -> bool:
@@ -80,9 +82,14 @@ class Updater:
         if waited_s >= FIRST_NOTICE_S:
             tell(f"update {self._progress.node_updates + 1} to finish ({waited_s:.0f} s)")
 
+    def collected(self, rewards: NDArray[Any], observations: NDArray[Any]) -> None:
+        """Measures new transitions of this node's own environments."""
+        if self.has_peers:
+            self.extremes = extended(self.extremes, rewards, observations)
+
     def take_magnitudes(self) -> Magnitudes:
-        """Returns the sizes of the learning rate, rewards and observations since the last call."""
-        magnitudes = self.experience.take()._replace(learning_rate=bounded(self._largest_lr))
+        """Returns the largest learning rate since the last call."""
+        magnitudes = Magnitudes(learning_rate=bounded(self._largest_lr))
         self._largest_lr = 0.0
         return magnitudes
 

@@ -33,7 +33,7 @@ from pydantic import BaseModel
 from zpala.config.sections import Config, RunConfig
 from zpala.environments.adapters.instance_identity import BLOCK, EVALUATION_MAX, TRAINING_MAX, numbered_instances
 from zpala.errors import RunDirectoryError
-from zpala.gossip.messages import Verdict, VerdictState
+from zpala.gossip.messages import Verdict
 from zpala.gossip.plausibility import DISTANCE
 from zpala.node.reporting.evaluation_history import EvaluationHistory
 from zpala.node.reporting.metrics import Row
@@ -59,7 +59,6 @@ from zpala.runs.metrics_log import (
     format_evaluation,
 )
 from zpala.runs.model_ranking import best_of, is_measured
-from zpala.runs.retraction import Retraction
 from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod, start_fork_server
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.wait_notices import WaitNotices
@@ -161,55 +160,24 @@ class Evaluator:
         self._is_trusted = True
         self._is_discarded = False  # whether this node was suspected during the running evaluation
         self._repairs = 0
-        self._retraction = Retraction.read(directory.path)  # the retraction that a verdict has confirmed
-        self._new_retraction: Retraction | None = None  # the retraction for the current suspicion
 
     @property
     def _is_lowest_rank(self) -> bool:
         return self._lowest_rank == self._rank and self._is_trusted
 
-    def judged(self, verdict: Verdict, env_steps: int) -> None:
+    def judged(self, verdict: Verdict, *, has_unusual_rewards: bool = False) -> None:
         """Takes the current ``verdict`` on this node. Call it before ``updated`` and ``finish``.
 
-        A node that is unlike the others discards its unfinished evaluations. If its rewards are the reason, it also
-        retracts its earlier ones, because the fault may be older than the suspicion.
+        A node that is unlike the others discards its unfinished evaluations. With unusual rewards, it only discards
+        one that ends before a peer has seen similar rewards.
         """
-        was_repaired = verdict.repairs > self._repairs
-        self._repairs = verdict.repairs
         # A model that is outdated at the end of the run still gets its true score.
-        self._is_trusted = verdict.is_trusted or verdict.magnitude == DISTANCE
-        is_accused = was_repaired or not self._is_trusted
-        if is_accused:
+        is_plausible = verdict.is_trusted or verdict.magnitude == DISTANCE
+        if verdict.repairs > self._repairs or not is_plausible:
             self._is_discarded = True
             self._waiting.clear()
-        try:
-            if is_accused and verdict.magnitude == "reward":
-                self._retract(env_steps, is_confirmed=was_repaired or verdict.state is not VerdictState.SUSPECTED)
-            elif (retraction := self._new_retraction) is not None:
-                self._new_retraction = None
-                if retraction != self._retraction:
-                    self._retraction.write(self._path)
-                    _log.info("the other nodes have reached this node's rewards, so its evaluations count again")
-        except OSError as error:
-            _log.warning("can't record whether the evaluations of this node count (%s)", error)
-
-    def _retract(self, env_steps: int, *, is_confirmed: bool) -> None:
-        is_new = self._new_retraction is None
-        retraction = self._new_retraction = self._new_retraction or Retraction(env_steps=env_steps)
-        if is_confirmed:
-            self._retraction = retraction
-        if not is_new:
-            return
-        self.baseline = {}
-        self._lacks_baseline = self._environment.controller is not None
-        retraction.write(self._path)
-        (self._path / BASELINE_FILE).unlink(missing_ok=True)
-        if self._lowest_rank == self._rank and self._history.count:
-            _log.warning("the evaluations of this node no longer count, because its rewards are unlike the others'")
-            self._history = self._history.model_copy(
-                update={"count": self._history.count + 1, "without_improvement": (), "runner_up": ()}
-            )
-            self._history.write(self._path)
+        self._repairs = verdict.repairs
+        self._is_trusted = is_plausible and not has_unusual_rewards
 
     def updated(self, env_steps: int, lowest_rank: int) -> None:
         """Starts an evaluation if one is due at ``env_steps`` and none is running.
@@ -220,7 +188,7 @@ class Evaluator:
         if self._run.eval_every and first and not self._is_lowest_rank and not self._running():
             self._continue_history(env_steps)
         self._lowest_rank = lowest_rank
-        if self._lacks_baseline and first:
+        if self._lacks_baseline and first and not self._running():
             self._lacks_baseline = False
             self.baseline = self._stored_baseline()
             if not self.baseline and (content := self._copy_model()):
@@ -237,7 +205,7 @@ class Evaluator:
             self._record_evaluator(has_missed=has_just_started)
             if first and (content := self._copy_model()):
                 self._enqueue(env_steps, content)
-        if self._waiting and not self._running():
+        if self._waiting and self._is_trusted and not self._running():
             env_steps, content = self._waiting.popleft()
             name = f"the evaluation at {env_steps:,} env_steps"
             self._start_with(content, partial(self._evaluate, env_steps=env_steps), name)
@@ -498,8 +466,9 @@ class Evaluator:
                 limit_s = self._limit_s
         if isinstance(message, str):
             raise RuntimeError(f"{message} (see {self._output})")
-        if self._is_discarded:
-            raise RuntimeError("this node was unlike the others meanwhile")
+        if self._is_discarded or not self._is_trusted:
+            self._lacks_baseline |= players == "controller"
+            raise RuntimeError("its result doesn't count, because this node was unlike the others meanwhile")
         if message.warning:
             _log.warning("evaluation: %s", message.warning)
         return message

@@ -67,8 +67,6 @@ class MetricsWriter:
             gossip["cluster_nodes"] = len({run.rank, *(rank for rank, _, _ in run.counts)} - {INHERITED})
         if self.log.is_kept:
             own["experience/env_steps"] = self.log.strategy.steps.lengths.total() + self.log.backlog.total()
-        if self.log.screen is not None:
-            own["experience/implausible_env_steps"] = self.log.implausible_steps
         if "charts/episodic_length" in own:
             self._follow_simulators()
             span = self.episode_length_check.span(float(own["charts/episodic_length"]), cluster_env_steps)

@@ -33,7 +33,7 @@ class TrainingStateAdapter:
         self._state = state
         self._flat = flat = algorithm.flat
         self._vectors = {"parameters": flat.parameters, **algorithm.optimizer.state}
-        self.schema = ParameterLayout(flat.entries, flat.numel, flat.trainable_from)
+        self.schema = ParameterLayout(flat.entries, flat.numel, flat.trainable_from, compares_statistics=False)
         self.device = algorithm.device
         self.state_sizes = {name: vector.numel() for name, vector in self._vectors.items()}
         self.extra_bytes_max = ENTRIES_BYTES_MAX + sum(tensor.nbytes for tensor in algorithm.run_state.state().values())

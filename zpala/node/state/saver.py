@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -69,20 +70,19 @@ class CheckpointSaver:
         if self._start(None):
             self._wait(None)
 
-    def finish(self, reason: EndReason) -> None:
-        """Writes the final checkpoint. Afterwards, ``failed`` tells whether writing it has failed."""
-        self.wait()
+    def finish(self, reason: EndReason, *, is_suspected: bool = False) -> None:
+        """Writes the final checkpoint. Afterwards, ``failed`` tells whether writing it has failed.
+
+        If the model ``is_suspected`` of a fault, it gets a name that no resume or command chooses by itself.
+        """
+        self._wait(WRITE_LIMIT_S)
         if not self._busy():
-            has_replay = self._start(reason)
+            has_replay = self._start(reason, is_suspected=is_suspected)
             self._wait(None if has_replay else WRITE_LIMIT_S)
         if self._busy():
             self._log_failure(f"writing a checkpoint takes longer than {WRITE_LIMIT_S:g} s")
 
-    def wait(self) -> None:
-        """Lets a checkpoint that is being written finish, before the process ends."""
-        self._wait(WRITE_LIMIT_S)
-
-    def _start(self, reason: EndReason | None) -> bool:
+    def _start(self, reason: EndReason | None, *, is_suspected: bool = False) -> bool:
         """Copies the state and starts the writer thread. Returns whether the checkpoint includes a replay buffer."""
         self._tried_at = time.monotonic()
         self.failed = True
@@ -95,14 +95,23 @@ class CheckpointSaver:
             self._log_failure("the parameters are not finite, so no checkpoint is written")
             return False
         final = reason is not None
-        content = replace(content, replay=self._replay.to_save(self._tried_at, final=final))
-        self._writer = threading.Thread(target=self._write, args=(content, final), name="checkpoint", daemon=True)
+        if not is_suspected:
+            content = replace(content, replay=self._replay.to_save(self._tried_at, final=final))
+        write = partial(self._write, content, final=final, is_suspected=is_suspected)
+        self._writer = threading.Thread(target=write, name="checkpoint", daemon=True)
         self._writer.start()
         return bool(content.replay)
 
-    def _write(self, content: CheckpointContent, final: bool) -> None:
+    def _write(self, content: CheckpointContent, *, final: bool, is_suspected: bool) -> None:
         try:
-            self.last = self._folder.write(content, final=final)
+            if is_suspected:
+                _log.warning(
+                    "this node's model may be broken, so it is saved in %s instead of the final checkpoint. Commands "
+                    "use it only if you give them that folder. The setting gossip.voting=false turns this check off",
+                    self._folder.write_suspected(content),
+                )
+            else:
+                self.last = self._folder.write(content, final=final)
             self.failed = False
         except Exception as error:
             with suppress(OSError):

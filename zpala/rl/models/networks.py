@@ -83,6 +83,7 @@ class Preprocessor(nn.Module):
         self._vectors = [part for part in parts if part.name not in images]
         self.is_packed = unpacks and bool(parts)
         self.normalizer = normalizer
+        self.limit = math.inf  # Elements of observations that are larger stay out of the running statistics.
 
     def forward(self, observation: Tensor) -> Prepared:
         if self.is_packed:
@@ -99,7 +100,7 @@ class Preprocessor(nn.Module):
     def observe(self, observation: Tensor, valid: Tensor) -> None:
         """Adds the observations [B, ...] where ``valid`` bool[B] is true to any normaliser."""
         if self.normalizer is not None:
-            self.normalizer.observe(self._split(observation)[0], valid)
+            self.normalizer.observe(self._split(observation)[0], valid, self.limit)
 
     def legal(self, outputs: Tensor, observation: Tensor) -> Tensor:
         """Returns logits or Q-values f32[B, A], with -1e30 (``ILLEGAL``) for actions that the action mask forbids."""

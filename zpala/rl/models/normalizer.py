@@ -31,6 +31,11 @@ ROUNDING = 2.0**-22
 DISTANCE_MAX = 1e15
 # Collected observations are added to the parameters at the latest when there are this many.
 COLLECTED_MAX = 10_000
+# An element is extreme at this many standard deviations from its mean. It counts as a new state once that has happened
+# in more than a share of the observations so far, or more than a number of times.
+EXTREME = 100.0
+NEW_STATE_SHARE = 0.1
+NEW_STATE_COUNT = 512
 # The prefix of the names of running statistics among a network's parameters.
 STATISTICS = "inputs.normalizer."
 
@@ -49,6 +54,9 @@ class Normalizer(nn.Module):
     The sums of one small rollout would be lost in rounding. So observations are first collected in
     float64. They are added to the parameters when their number reaches a hundredth of all earlier
     ones, or ``COLLECTED_MAX``.
+
+    A few extreme values, such as those of a broken sensor, would raise the variance until all usual values become 0.
+    So an extreme value counts as one standard deviation, until such values are frequent.
     """
 
     def __init__(self, size: int) -> None:
@@ -61,6 +69,8 @@ class Normalizer(nn.Module):
         self.squares = nn.Parameter(torch.zeros(size, dtype=torch.float32), requires_grad=False)
         self._collected: Tensor  # f64[1 + 2 D], the sums of 1, x - origin and (x - origin)^2.
         self.register_buffer("_collected", torch.zeros(1 + 2 * size, dtype=torch.float64), persistent=False)
+        self._extremes: Tensor  # f64[D], the number of extreme values, which decays like the sums.
+        self.register_buffer("_extremes", torch.zeros(size, dtype=torch.float64), persistent=False)
         self._collected_count = 0  # The number of observations in ``_collected``.
         self._added_count = 0  # The number of observations that are already in the parameters.
 
@@ -91,13 +101,15 @@ class Normalizer(nn.Module):
         self.origin.copy_(x.cpu().median(0).values)  # CUDA has no deterministic kernel for it.
 
     @torch.no_grad()
-    def observe(self, x: Tensor, valid: Tensor) -> None:
-        """Adds the observations ``x`` f32[B, D] where ``valid`` to the statistics, which are updated in batches."""
+    def observe(self, x: Tensor, valid: Tensor, limit: float = math.inf) -> None:
+        """Adds the observations ``x`` f32[B, D] where ``valid`` to the statistics, which are updated in batches.
+
+        Extreme values whose size exceeds ``limit`` never count as new states.
+        """
         if self.fixed:
             return
-        x = torch.where(valid.unsqueeze(-1), x.double() - self.origin.double(), 0.0)
-        x = x.clamp(-DISTANCE_MAX, DISTANCE_MAX)
         valid_count = valid.sum().double().unsqueeze(0)
+        x = torch.where(valid.unsqueeze(-1), self._distances(x, valid, valid_count, limit), 0.0)
         self._collected += torch.cat([valid_count, x.sum(0), x.square().sum(0)])
         self._collected_count += len(valid)
         if self._collected_count < min(COLLECTED_MAX, self._added_count // 100):
@@ -109,8 +121,24 @@ class Normalizer(nn.Module):
         for sums, added in zip((self.weight, self.total, self.squares), collected, strict=True):
             sums.copy_(sums.double() * decay + new_weight * added)
         self._collected.zero_()
+        self._extremes *= decay
         self._added_count += self._collected_count
         self._collected_count = 0
+
+    def _distances(self, x: Tensor, valid: Tensor, valid_count: Tensor, limit: float) -> Tensor:
+        """Returns x - origin as f64[B, D], with rare extreme values at one standard deviation from the mean."""
+        mean, scale = self.statistics()
+        # An element that has never varied has no standard deviation, so its size takes that place.
+        has_varied = (self.weight > 0.0) & (scale > 0.0)
+        std = torch.where(has_varied, 1.0 / scale, (self.origin + mean).abs().clamp(min=1.0))
+        distances = (x.double() - self.origin.double()).clamp(-DISTANCE_MAX, DISTANCE_MAX)
+        deviations = distances - mean
+        is_extreme = valid.unsqueeze(-1) & (deviations.abs() > EXTREME * std)
+        is_above_limit = x.abs() > limit
+        self._extremes += (is_extreme & ~is_above_limit).sum(0)
+        count = HORIZON * self.weight + self._collected[0] + valid_count
+        is_rare = self._extremes <= (NEW_STATE_SHARE * count).clamp(1.0, NEW_STATE_COUNT)
+        return torch.where(is_extreme & (is_rare | is_above_limit), mean + std * deviations.sign(), distances)
 
 
 class BackgroundSubtraction(ImageScaling):
@@ -140,10 +168,13 @@ class BackgroundSubtraction(ImageScaling):
         self.observe(images, images.new_ones(len(images), dtype=torch.bool))
 
     @torch.no_grad()
-    def observe(self, images: Tensor, valid: Tensor) -> None:
-        """Adds the ``images`` [B, C, H, W] where ``valid`` to the mean."""
+    def observe(self, images: Tensor, valid: Tensor, limit: float = math.inf) -> None:
+        """Adds the ``images`` [B, C, H, W] where ``valid`` to the mean, with their pixels clipped to +-``limit``."""
         if not self.fixed:
             stride = math.ceil(len(images) / self.SAMPLES) | 1  # An even stride would miss environments.
             weights = valid[::stride].float() / len(valid[::stride])
             self.weight.lerp_(weights.sum(), self.RATE)
-            self.total.lerp_(torch.tensordot(weights, images[::stride].float(), dims=1).permute(1, 2, 0), self.RATE)
+            pixels = images[::stride].float()
+            if limit < math.inf:
+                pixels = pixels.clamp(-limit, limit)
+            self.total.lerp_(torch.tensordot(weights, pixels, dims=1).permute(1, 2, 0), self.RATE)
