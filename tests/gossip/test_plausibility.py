@@ -373,6 +373,9 @@ def test_new_states_are_no_fault_and_their_limit_follows_the_second_node_that_re
     break_node(learners[1], "observations", 10**5)
     cluster.run(5.0)
     assert [(view.observation_limit, view.verdicts) for view in views_of(learners)] == [(1e7, ())] * 3
+    break_node(learners[0], "observations", 10**9)
+    cluster.run(10.0)
+    assert [len(warnings_of(learner)) for learner in learners] == [2] * 3
 
 
 def test_the_rewards_of_the_last_live_node_are_not_unusual() -> None:

@@ -355,13 +355,17 @@ class Plausibility:
     def _collect_notices(self, now: float) -> Iterator[tuple[int, Verdict]]:
         """Yields the notices of unusual values. Each is logged once, if it outlasts the delay of the peers' reports."""
         node = self._node
+        earlier = self._unusual_since
+        self._unusual_since = {}
         for field in Extremes._fields:
             record = find_record(field, node, self._detector, now)
             if record.unusual_rank is not None and record.rank < len(node.hosts):
                 notice = Verdict(VerdictState.UNUSUAL, field, record.value, record.usual)
-                if now - self._unusual_since.setdefault((record.rank, field), now) >= node.settings.suspect_s:
-                    self._unusual_since[record.rank, field] = math.inf
+                since = earlier.get((record.rank, field), now)
+                if now - since >= node.settings.suspect_s:
                     node.out.log("warning", describe(node.hosts[record.rank].name, notice))
+                    since = math.inf
+                self._unusual_since[record.rank, field] = since
                 yield record.rank, notice
 
     def collect_verdicts(self, now: float) -> None:
