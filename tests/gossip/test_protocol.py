@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from tests.sim.cluster import NUMEL, VirtualCluster, full, schema_of
-from zpala.gossip.codec import encode
+from zpala.gossip.codec import decode_up, encode
 from zpala.gossip.events import (
     ClusterView,
     ExitWithError,
@@ -79,12 +79,13 @@ def make(
     run_id: bytes = b"",
     memory: TransferBuffers | None = None,
     stoppable: bool = False,
+    versions: dict[str, str] | None = None,
 ) -> Protocol:
     hosts = hosts or parse_hosts("\n".join(f"n{i} 10.0.0.{i + 1}:5000" for i in range(size)), "hosts.txt")
     run_id = run_id or (b"nonce..." if rank == 0 else b"another.")
     protocol = Protocol(
         NodeIdentity(rank, incarnation=100, run_id=run_id),
-        ClusterSpec(hosts, full(size), settings or GossipSettings(), config_fingerprint),
+        ClusterSpec(hosts, full(size), settings or GossipSettings(), config_fingerprint, versions or {}),
         StopConditions(budget=10**6),
         PriorTraining(),
         memory or TransferBuffers(schema_of(NUMEL), vectors(BUFFERS_MIN), {"parameters": vectors(1)[0]}),
@@ -613,9 +614,18 @@ def test_the_views_numbers_add_up() -> None:
 
 
 def test_a_peer_with_other_versions_is_welcome_with_one_warning() -> None:
-    protocol = make()
-    actions = [action for now in (0.1, 0.2) for action in protocol.on_up(b"x", hello(versions="gymnasium 0.1"), now)]
+    equal = {f"package-{number}": "1.0" for number in range(40)}
+    protocol = make(versions={**equal, "valvesim": "1.4.2", "only-here": "1"})
+    theirs = ", ".join([*(f"{package} 1.0" for package in equal), "valvesim 2.0.1", "only-there 1"])
+    actions = [action for now in (0.1, 0.2) for action in protocol.on_up(b"x", hello(versions=theirs), now)]
     assert len(of_type(actions, Welcome)) == 2
-    assert [
-        action.level for action in actions if isinstance(action, WriteLogLine) and "gymnasium 0.1" in action.text
-    ] == ["warning"]
+    warnings = [action.text for action in actions if isinstance(action, WriteLogLine) and action.level == "warning"]
+    assert len(warnings) == 1
+    assert ": valvesim 2.0.1 (here 1.4.2). " in warnings[0]
+
+
+def test_the_versions_of_very_many_packages_fit_into_a_hello() -> None:
+    protocol = make(versions={f"package-{number}": "1.0" for number in range(3000)})
+    sent = of_type(protocol.on_up(b"x", hello(), 0.1) + protocol.on_timer(5.0), Hello)[0]
+    assert decode_up(encode(sent)) == sent
+    assert sent.versions.endswith(" 1.0")

@@ -228,6 +228,59 @@ def test_other_versions_are_reported(tmp_path: Path, caplog: pytest.LogCaptureFi
     assert "gymnasium '0.1'" in caplog.text
 
 
+def install(folder: Path, package: str, version: str, code: str = "", requires: str = "") -> None:
+    """Installs a package of one module, as pip does. The module's name differs from the package's."""
+    info = folder / f"{package}_sim.dist-info"
+    info.mkdir(parents=True, exist_ok=True)
+    (info / "METADATA").write_text(f"Name: {package}-sim\nVersion: {version}\n{requires}")
+    (info / "RECORD").write_text(f"{package}.py,,\n")
+    (folder / f"{package}.py").write_text(code)
+
+
+@pytest.mark.parametrize("way", ["factory", "registration", "import", "late_import"])
+def test_another_version_of_the_simulator_or_its_solver_is_reported(
+    way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    site = tmp_path / "site-packages"
+    valve = f"valve_{way}"
+    code = f"{SOURCE}gymnasium.register('{valve}-v0', make)\n"
+    requires = "Requires-Dist: solver-sim>=1\nRequires-Dist: zpala\nRequires-Dist: plots-sim; extra == 'plots'\n"
+    for package in ("solver", "plots", "unused"):
+        install(site, package, "1.0")
+    install(site, valve, "1.4.2", code, requires)
+    monkeypatch.syspath_prepend(site)
+    monkeypatch.setattr(gymnasium.envs.registration, "registry", registry := dict(gymnasium.registry))
+    monkeypatch.setattr(gymnasium, "registry", registry)
+    (tmp_path / "direct.py").write_text(f"from {valve} import make\n")
+    (tmp_path / "late.py").write_text(f"def make():\n    import {valve}\n    return {valve}.make()\n")
+    env_id = {
+        "factory": f"{valve}:make",
+        "registration": f"{valve}:{valve}-v0",
+        "import": f"{tmp_path / 'direct.py'}:make",
+        "late_import": f"{tmp_path / 'late.py'}:make",
+    }[way]
+    run = untrained(tmp_path, environment__id=env_id)
+    load_policy(run)
+    assert not caplog.messages
+    for package in ("solver", "plots", "unused"):
+        install(site, package, "1.1")
+    install(site, valve, "2.0.1", code, requires)
+    load_policy(run)
+    assert caplog.messages[0].endswith(f": solver-sim '1.0' -> '1.1', {valve}-sim '1.4.2' -> '2.0.1'")
+    assert manifest_with(environment__id=env_id).versions["zpala"] == manifest_with().versions["zpala"]
+
+
+def test_the_engine_of_one_of_gymnasium_s_environments_is_recorded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    install(tmp_path / "site-packages", "mujoco", "9.9")
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    (tmp_path / "cheetah.py").write_text(SOURCE.replace("CartPole-v1", "HalfCheetah-v5"))
+    env_ids = ("HalfCheetah-v5", f"{tmp_path / 'cheetah.py'}:make", "CartPole-v1")
+    manifests = [make_manifest(configure(environment__id=env_id), None) for env_id in env_ids]
+    assert [manifest.versions.get("mujoco-sim") for manifest in manifests] == ["9.9", "9.9", None]
+
+
 def test_runs_are_pooled_only_if_everything_that_affects_learning_is_equal(tmp_path: Path) -> None:
     nodes = {"n0": rows_of([100] * 3)}
     runs = [make_run(tmp_path / f"seed{seed}", nodes, run__seed=seed, run__log_interval_s=seed) for seed in (1, 2)]

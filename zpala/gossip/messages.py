@@ -54,6 +54,7 @@ METRICS_MAX = 15  # The largest number of metrics that targets can use.
 TEXT_MAX_BYTES = 256
 WORD_MAX = 32  # The longest ``Word``, in characters.
 ARGUMENTS_MAX_BYTES = 1024
+VERSIONS_MAX_BYTES = 2048
 UNNEEDED = "unneeded"  # The reason of a LEAVE that ends only the connection; see ``overlay_repair``.
 
 
@@ -100,6 +101,8 @@ UNKNOWN_RETURN = -MAGNITUDE_MAX  # The return of a model without episodes ranks 
 Magnitude = Annotated[float, Field(ge=0.0, le=MAGNITUDE_MAX)]
 RunId = Annotated[bytes, Field(max_length=8)]
 Text = Annotated[str, Field(max_length=TEXT_MAX_BYTES), AfterValidator(_check_printable)]
+# The versions of Python and packages, such as "python 3.12.1, torch 2.5.0".
+Versions = Annotated[str, Field(max_length=VERSIONS_MAX_BYTES), AfterValidator(_check_printable)]
 Word = Annotated[str, Field(max_length=WORD_MAX), AfterValidator(_check_printable)]
 
 
@@ -316,7 +319,7 @@ class Hello:
     incarnation: Count
     run_id: RunId = b""  # empty while the sender waits for the run to start
     config_fingerprint: dict[Word, Text] = field(default_factory=dict)  # the settings that must be equal
-    versions: Text = ""  # the versions of Python and packages
+    versions: Versions = ""
     reported_state: ReportedState
     needs_receiver: bool = True  # see ``Heartbeat``
 

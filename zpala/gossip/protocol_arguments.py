@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from zpala.gossip.events import INHERITED, RunStepCounts
 from zpala.gossip.hosts import HostList
@@ -42,7 +42,7 @@ class ClusterSpec:
     # These settings must be equal on all nodes. The protocol updates the fields "hosts" and
     # "topology graph" when hosts.txt grows.
     config_fingerprint: Mapping[str, str]
-    versions: str = ""  # A peer with other versions of Python or packages causes a warning.
+    versions: Mapping[str, str] = field(default_factory=dict)  # by package; a peer with others causes a warning
     start_limit_s: float = 0.0  # the longest time that a node may need to start its environments
     store: TransitionStore | None = None  # the transitions of all nodes; None unless the nodes share them
     paced_by_updates: bool = False  # whether exchanges follow ``growing_batch`` instead of ``gossip.max_share``

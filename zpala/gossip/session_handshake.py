@@ -23,7 +23,7 @@ from zpala.gossip.events import Connect, Disconnect, SendReply, SendRequest
 from zpala.gossip.exchange import ExchangeCoordinator
 from zpala.gossip.hosts import HostList, agreed_node_count
 from zpala.gossip.membership import Liveness, LocalNodeState, Member
-from zpala.gossip.messages import WORD_MAX, Hello, Reject, Welcome
+from zpala.gossip.messages import VERSIONS_MAX_BYTES, WORD_MAX, Hello, Reject, Welcome
 from zpala.gossip.phases import ACTIVE
 from zpala.gossip.protocol_arguments import ClusterSpec
 from zpala.gossip.settings import HELLO_S
@@ -56,7 +56,7 @@ class SessionHandshakes:
         self._counters = node.counters
         self._members = node.members
         self._rank_of_key = _ranks_by_key(node.hosts)
-        self._versions = cluster.versions
+        self._versions = _versions_text(cluster.versions)
         self._exchanges = exchanges
         self._startup = startup
         self._session = node.rng.getrandbits(62)
@@ -259,10 +259,10 @@ class SessionHandshakes:
             peer_value = theirs.get(field, "(not given)")
             if own_value != peer_value:
                 return _difference("config_mismatch", field, own_value, peer_value)
-        if hello.versions != self._versions:
+        if differences := _version_differences(self._versions, hello.versions):
             text = (
-                f"{self._label(hello.rank)} has other versions ({hello.versions}) than this node "
-                f"({self._versions}), so its environments may behave differently"
+                f"{self._label(hello.rank)} has other versions than this node: {differences}. Its environments may "
+                "behave differently, so install the same versions on all machines"
             )
             self._warn_once(hello.rank, "versions", text)
         self._warn_of_longer_list(hello)
@@ -466,6 +466,25 @@ class SessionHandshakes:
         if topic not in topics and len(topics) < WARNINGS_MAX:
             topics.add(topic)
             self._node.out.log("warning", text)
+
+
+def _versions_text(versions: Mapping[str, str]) -> str:
+    """Returns the versions in the format of a HELLO, without the last packages if the text is too long."""
+    entries = [f"{package} {version}" for package, version in versions.items()]
+    entries = [entry for entry in entries if entry.isprintable()]
+    while len(", ".join(entries).encode()) > VERSIONS_MAX_BYTES:
+        entries.pop()
+    return ", ".join(entries)
+
+
+def _version_differences(mine: str, theirs: str) -> str:
+    """Names each package that both nodes have in different versions, or returns "" if there is none.
+
+    A package may be missing on one side without any difference, for example if the launcher has shipped its source.
+    """
+    here, there = (dict(entry.partition(" ")[::2] for entry in text.split(", ")) for text in (mine, theirs))
+    differing = [package for package in here if there.get(package, here[package]) != here[package]]
+    return ", ".join(f"{package} {there[package]} (here {here[package]})" for package in differing)
 
 
 def _difference(code: str, field: str, mine: str, yours: str, *, fatal: bool = True) -> Reject:

@@ -23,7 +23,6 @@ from zpala.config.sections import Config
 from zpala.environments.adapters.instance_identity import BLOCK, numbered_instances
 from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.errors import FINISHED_CODES, EnvironmentFailed, Error, ExitCode, Interrupted
-from zpala.gossip.codec import shortened
 from zpala.gossip.events import END_MISSED
 from zpala.gossip.messages import FINISH_REASONS, EndReason
 from zpala.gossip.plausibility import describe
@@ -306,7 +305,6 @@ class Node:
         model = TrainingStateAdapter(self._state)
         hosts = self._hosts
         topology = setup.topology if self._rendezvous_client is None else self._rendezvous_client.topology(hosts)
-        versions = [f"{package} {version}" for package, version in setup.manifest.versions.items()]
         targets = [target.measure.merit(target.value) for target in config.run.targets]
         terminate = partial(_terminate, setup.claim.listener.fileno())
         return GossipConnection(
@@ -318,7 +316,7 @@ class Node:
                 config_fingerprint(
                     config, setup.spec, setup.algorithm.network, model.schema, hosts, topology, self._strategy
                 ),
-                shortened(", ".join(versions)),
+                setup.manifest.versions,
                 config.environment.start_limit_s,
                 self._log.store if self._strategy.SHARES_STEPS else None,
                 paced_by_updates=batch_grows(setup.run_config, setup.spec),

@@ -25,6 +25,7 @@ from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.codec import shortened
 from zpala.runs.directory import FORMAT_VERSION, check_format, package_versions, write_atomically, writing
 from zpala.system.user_code.file_importer import original_path, shipped_path, source_bytes
+from zpala.system.user_code.installed_packages import installed_versions
 from zpala.system.user_code.pickled_objects import pickle_of
 from zpala.system.user_code.references import CodeReference, comparable_name
 from zpala.system.user_code.source_discovery import checksum, code_checksum, source_files
@@ -92,7 +93,7 @@ class Manifest(BaseModel, frozen=True):
     settings: dict[str, Any]  # by dotted name, including those that are None
     workers: int = 0  # the number of worker processes, also if the setting is "auto"
     spaces: dict[str, str]  # see ``EnvironmentSpec.spaces``
-    versions: dict[str, str]  # the versions of Python and packages; zpala's includes a digest of its code
+    versions: dict[str, str]  # the versions of Python, zpala with a digest of its code, and the imported packages
     sources: dict[str, SourceFile]  # the user's files, by a name that is equal on all machines
     objects: dict[str, str]  # Base64 pickles, such as of lambdas, by their names in the settings
     data: dict[str, DataFile] = {}  # by their paths relative to the working directory
@@ -170,7 +171,7 @@ def make_manifest(config: Config, spec: EnvironmentSpec | None) -> Manifest:
         settings={name: _at_origin(value) for name, value in config.values().items()} | {"node.key": None},
         workers=config.environment.worker_count,
         spaces={name: shortened(space) for name, space in (spec.spaces if spec else {}).items()},
-        versions=package_versions(),
+        versions=installed_versions(names) | package_versions(),
         sources={name: _source_file(path) for name, path in source_files(names).items()},
         objects={name: b64encode(pickle_of(name)).decode() for name in names if CodeReference.parse(name).is_stored},
     )
@@ -239,7 +240,8 @@ def warn_of_changes(trained: Manifest, now: Manifest, model: str) -> None:
                 file.path,
                 model,
             )
-    if changed := _differences(trained.versions, now.versions):
+    # A package that only one side lists belongs to other code or settings, which are reported by themselves.
+    if changed := {name: pair for name, pair in _differences(trained.versions, now.versions).items() if all(pair)}:
         _log.warning("%s was trained with other versions: %s", model, describe_differences(changed))
 
 

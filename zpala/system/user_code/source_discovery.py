@@ -29,6 +29,7 @@ from zpala.system.user_code.references import CodeReference
 
 # Matches the string in gymnasium.register(entry_point="package.module:Class").
 _ENTRY_POINT = re.compile(r"[\w.]+:[\w./-]+")
+_ENV_ID = re.compile(rb"""["':]([\w./-]+-v\d+)["']""")
 _NEVER_TRUE_IN_A_RUN = ("__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_CHECKING")
 
 
@@ -60,6 +61,31 @@ def source_files(names: Iterable[str]) -> dict[str, Path]:
         files[name] = path
         waiting.extend(_imported_by(source))
     return files
+
+
+def imported_modules(names: Sequence[str]) -> set[str]:
+    """Returns the absolute names of the modules that ``names`` refer to, or that their ``source_files`` import.
+
+    A Gymnasium id, in ``names`` or in a file, stands for the module of its entry point. Load the names first.
+    """
+    import gymnasium
+
+    modules = set()
+    env_ids = set()
+    for reference in map(CodeReference.parse, names):
+        env_ids.add(reference.attribute)
+        if reference.is_stored:
+            modules.update(header_of(reference.name).modules)
+        elif not reference.is_file:
+            modules.add(reference.place)
+    for code in map(source_bytes, source_files(names).values()):
+        modules.update(_imported_modules(code))
+        env_ids.update(env_id.decode() for env_id in _ENV_ID.findall(code))
+    for env_id in env_ids & gymnasium.registry.keys():
+        entry_point = gymnasium.registry[env_id].entry_point
+        place = entry_point if isinstance(entry_point, str) else getattr(entry_point, "__module__", "")
+        modules.add(place.partition(":")[0])
+    return {module for module in modules if module and not module.startswith(".")}
 
 
 def checksum(path: Path) -> str:
