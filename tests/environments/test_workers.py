@@ -12,7 +12,7 @@ import torch
 from tests.diagnostics.broken_environments import Walk
 from tests.environments.pools import started
 from tests.environments.test_make import new_rollout
-from zpala.environments.stepping.pool import PoolOptions
+from zpala.environments.stepping.pool import WARNINGS_MAX, PoolOptions
 from zpala.errors import EnvironmentFailed
 
 WALK = "tests.diagnostics.broken_environments:Walk"
@@ -57,6 +57,19 @@ def test_an_error_is_reported_as_without_workers() -> None:
         texts.append(str(caught.value))
     assert texts[0] == texts[1]
     assert "environment 0 (" in texts[0]
+
+
+class Unconverged(Walk):
+    def look(self) -> Any:
+        warnings.warn(f"the residual is {np.random.rand()}", UserWarning, stacklevel=1)
+        return super().look()
+
+
+@pytest.mark.slow
+def test_warnings_that_differ_in_every_step_do_not_fill_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    steps(f"{__name__}:Unconverged", 2)
+    assert len(caplog.messages) == WARNINGS_MAX + 1
+    assert f"only its first {WARNINGS_MAX}" in caplog.messages[-1]
 
 
 class Complaining(Walk):

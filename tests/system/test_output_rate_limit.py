@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
+from tests.waiting import wait_until
+from zpala.runs.log_tailing import GrowingFile
 from zpala.system.output_rate_limit import (
+    FILE_KEPT_BYTES,
+    FILE_MAX_BYTES,
     INTERVAL_S,
     KEPT_LINES,
     LINE_MAX,
     SHOWN_LINES,
     LineSplitter,
     OutputRateLimiter,
+    limit_output,
 )
 
 
@@ -36,3 +43,15 @@ def test_a_flood_is_cut_and_its_last_lines_are_kept() -> None:
     assert output.last_hidden() == [str(number) for number in range(1000 - KEPT_LINES, 1000)]
     assert output.take(b"later\n", INTERVAL_S) == ["later"]
     assert output.last_hidden() == []
+
+
+def test_a_large_output_file_keeps_its_end_and_can_still_be_followed(tmp_path: Path) -> None:
+    path = tmp_path / "output.txt"
+    with path.open("ab", buffering=0) as output:
+        output.write(b"residual\n" * (FILE_MAX_BYTES // 9) + b"the last line\n")
+        follower = GrowingFile(path)
+        limit_output(path, iter([None, 0]).__next__)
+        wait_until(lambda: FILE_KEPT_BYTES < path.stat().st_size < 2 * FILE_KEPT_BYTES)
+        output.write(b"a later line\n")
+    assert "dropped" in path.read_text().splitlines()[0]
+    assert follower.take_lines()[-2:] == ["the last line", "a later line"]

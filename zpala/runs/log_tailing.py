@@ -72,7 +72,10 @@ class GrowingFile:
         """Returns the lines that were completed since the last call."""
         try:
             with self._path.open("rb") as file:
-                file.seek(max(self._position, self._path.stat().st_size - BACKLOG_BYTES))
+                size = self._path.stat().st_size
+                if size < self._position:  # ``limit_output`` has dropped the file's beginning.
+                    self._position = max(0, size - TAIL_BYTES)
+                file.seek(max(self._position, size - BACKLOG_BYTES))
                 data = file.read(BACKLOG_BYTES)
                 self._position = file.tell()
         except OSError:

@@ -1,8 +1,14 @@
-"""Rate-limits the displayed output of a child process, and keeps the last suppressed lines for error messages."""
+"""Limits the output of a child process: the lines that are displayed, and the size of the file that stores it."""
 
 from __future__ import annotations
 
+import os
+import threading
+import time
 from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 
 PIPE_BYTES = 1 << 16  # capacity of a pipe
 # Lines with more bytes are split, so that output without newlines doesn't fill the memory.
@@ -10,6 +16,9 @@ LINE_MAX = 1000
 KEPT_LINES = 30
 SHOWN_LINES = 50  # within ``INTERVAL_S``
 INTERVAL_S = 10.0
+FILE_MAX_BYTES = 10_000_000
+FILE_KEPT_BYTES = 1_000_000
+TRIM_INTERVAL_S = 0.05  # A solver can print hundreds of MB per second.
 
 
 class LineSplitter:
@@ -57,6 +66,34 @@ class OutputRateLimiter:
     def last_hidden(self) -> list[str]:
         """Returns the lines suppressed since the last shown one, at most ``KEPT_LINES``."""
         return list(self._hidden)
+
+
+def limit_output(path: Path, poll: Callable[[], int | None]) -> None:
+    """Starts a thread that keeps a process's output file small, until ``poll`` returns the process's exit status.
+
+    The file must be open in append mode. Unlike a pipe, it needs no reader, so the process can outlive this one.
+    """
+
+    def run() -> None:
+        while poll() is None:
+            time.sleep(TRIM_INTERVAL_S)
+            _trim(path)
+
+    threading.Thread(target=run, name="limiting output", daemon=True).start()
+
+
+def _trim(path: Path) -> None:
+    """Drops all but the end of a file that exceeds ``FILE_MAX_BYTES``. Output that arrives meanwhile may be lost."""
+    with suppress(OSError):  # The file is missing, or the disk is full.
+        if path.stat().st_size <= FILE_MAX_BYTES:
+            return
+        with path.open("a+b", buffering=0) as file:
+            file.seek(-FILE_KEPT_BYTES, os.SEEK_END)
+            kept = file.read(FILE_KEPT_BYTES)
+            file.truncate(0)
+            file.write(
+                f"(earlier output was dropped, because it exceeded {FILE_MAX_BYTES / 1e6:g} MB)\n".encode() + kept
+            )
 
 
 def _text(line: bytes) -> str:

@@ -1,9 +1,10 @@
-"""When a Slurm job restarts its node, and when it gives up. Time and the node's process are simulated."""
+"""When a Slurm job restarts its node, when it gives up, and how it limits the output. The node is simulated."""
 
 from __future__ import annotations
 
 import math
 import os
+import sys
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,11 +12,13 @@ from pathlib import Path
 import pytest
 
 from tests.node.test_rendezvous_client import entry
+from tests.system.chatty import LAST_LINE, flooding_python
 from zpala.cluster.slurm import job
-from zpala.cluster.slurm.commands import SlurmClient
+from zpala.cluster.slurm.commands import SlurmClient, job_file
 from zpala.cluster.slurm.job import JobSupervisor, read_history
 from zpala.errors import ExitCode
 from zpala.runs.rendezvous import Rendezvous
+from zpala.system.output_rate_limit import FILE_MAX_BYTES
 
 KILLED = 137
 STARTS_MAX = 10  # The run finishes after this number of starts.
@@ -91,3 +94,15 @@ def test_a_node_is_restarted_only_while_it_makes_progress_itself(
             JobSupervisor(tmp_path, 0, 60.0, Controller()).run()
     expected = ExitCode.FINISHED if starts == STARTS_MAX else ExitCode.UNEXPECTED
     assert (scenario.starts, read_history(tmp_path, 0).exit_code) == (starts, expected)
+
+
+@pytest.mark.slow
+def test_the_output_of_a_job_stays_small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for folder in ("slurm", "rendezvous"):
+        (tmp_path / folder).mkdir()
+    output = job_file(tmp_path, 0, ".out")
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(sys, "executable", flooding_python(tmp_path, f"2>>'{output}'"))
+    assert JobSupervisor(tmp_path, 0, 60.0, Controller())._run_node(dict(os.environ)) == 0
+    assert output.stat().st_size < FILE_MAX_BYTES
+    assert output.read_text().endswith(f"{LAST_LINE}\n")

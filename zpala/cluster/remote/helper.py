@@ -46,7 +46,7 @@ from zpala.runs.directory import (
     write_atomically,
 )
 from zpala.runs.process_status import read_process_facts
-from zpala.system.output_rate_limit import PIPE_BYTES
+from zpala.system.output_rate_limit import PIPE_BYTES, limit_output
 from zpala.system.stdio import STDERR, STDOUT
 from zpala.system.watchdog import MARK
 from zpala.transport.keys import read_key
@@ -208,10 +208,10 @@ class HelperRpcServer:
                 status=shlex.quote(str(folder / _STATUS)),
             )
             (folder / _START).write_bytes(os.fsencode(text))
-            for name in (_LAUNCH, _STATUS, _PID):
+            for name in (_LAUNCH, _STATUS, _PID, _OUTPUT):
                 (folder / name).unlink(missing_ok=True)
             Path(cwd).mkdir(parents=True, exist_ok=True)
-            with (folder / _OUTPUT).open("wb") as output:
+            with (folder / _OUTPUT).open("ab") as output:
                 self._held = subprocess.Popen(
                     ["/bin/sh", folder / _START],
                     stdin=subprocess.PIPE,
@@ -223,6 +223,7 @@ class HelperRpcServer:
                     pass_fds=[descriptor],
                     start_new_session=True,
                 )
+            limit_output(folder / _OUTPUT, self._held.poll)
         finally:
             os.close(descriptor)
 
@@ -391,7 +392,10 @@ def _tail(path: Path, offset: int) -> tuple[bytes, int]:
     if not path.exists():
         return b"", 0
     with path.open("rb") as file:
-        file.seek(max(offset, path.stat().st_size - OUTPUT_BYTES))
+        size = path.stat().st_size
+        if size < offset:  # The file has been trimmed.
+            offset = 0
+        file.seek(max(offset, size - OUTPUT_BYTES))
         return file.read(OUTPUT_BYTES), file.tell()
 
 

@@ -40,6 +40,7 @@ from zpala.runs.directory import REPLAY_FILE, node_path, unwritable, write_atomi
 from zpala.runs.log_file import FOLLOWED_VARIABLE, FORMATTER, parse_log_line
 from zpala.runs.log_tailing import GrowingFile
 from zpala.runs.rendezvous import VISIBLE_S, Rendezvous, RendezvousEntry, node_name, written_by_owner
+from zpala.system.output_rate_limit import limit_output
 from zpala.system.signals import ending_signals
 from zpala.system.slurm_allocation import allocated_bytes
 from zpala.system.stdio import print_error
@@ -233,6 +234,7 @@ class JobSupervisor:
         self._say(f"job {self._id} {STARTS} {os.uname().nodename}")
         # The node's stdout is discarded: its rows are in metrics.jsonl, and its log is in log.txt.
         with subprocess.Popen(command, env=variables, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL) as node:
+            limit_output(job_file(self._run, self._rank, ".out"), node.poll)
             kill_at = None
             while node.poll() is None:
                 self._poll()

@@ -51,6 +51,7 @@ from zpala.rl.seeding import next_seed
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.wait_notices import FIRST_NOTICE_S, WaitNotices
 
+WARNINGS_MAX = 100  # A warning that contains a number may differ in every step, and would fill the log.
 _SMOOTHING = 0.1  # The weight of a new duration in a group's mean.
 # Other work may delay a group by this fraction of its mean step time.
 _TOLERATED_DELAY = 0.05
@@ -443,8 +444,11 @@ class EnvironmentPool:
         if request.inspect is not None:
             self._answer = reply.answer
         for warning in reply.warnings:
-            self.warnings.add(warning)
-            _warn_once(f"{self._settings.label}: {warning}")
+            if len(self.warnings) < WARNINGS_MAX:
+                self.warnings.add(warning)
+                _warn_once(f"{self._settings.label}: {warning}")
+            elif warning not in self.warnings:
+                _warn_once(f"{self._settings.label}: only its first {WARNINGS_MAX} different warnings are logged")
         for number, state in reply.states.items():
             self._states[first + number] = state
         for number, acting in reply.acting.items():
