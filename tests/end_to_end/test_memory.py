@@ -41,7 +41,7 @@ def test_a_message_without_end_ends_the_node_with_a_checkpoint(processes: Proces
 
     thread = threading.Thread(target=attack, name="attack", daemon=True)
     thread.start()
-    victim.wait_for(rf"this node's memory is \d+ MB; its limit is {LIMIT_MB} MB \(node.max_memory_mb\)$")
+    victim.wait_for(rf"this node's memory is \d+ MB.*; its limit is {LIMIT_MB} MB \(node.max_memory_mb\)$")
     assert victim.end() == ExitCode.UNEXPECTED
     thread.join(LIMIT_S)
     assert not thread.is_alive()

@@ -19,6 +19,8 @@ from zpala.environments.stepping.worker import INTERRUPT_S
 LENGTH = 5  # of an episode
 SLOW_S = INTERRUPT_S + 0.5
 RELEASE = threading.Event()  # It ends a hang in the test's own process.
+LEAK_BYTES = 200_000_000
+_LEAKS: list[bytes] = []
 _PROGRAMS: list[subprocess.Popen[bytes]] = []  # A Popen warns if it is collected while its program runs.
 
 
@@ -94,6 +96,9 @@ class Fragile(gymnasium.Env[np.ndarray, np.int64]):
             case "hang":
                 self._note("hangs", self._generation)
                 RELEASE.wait(1000)
+            case "leak":
+                _LEAKS.append(b"x" * LEAK_BYTES)
+                return False
             case "slow":
                 time.sleep(SLOW_S)
         return True

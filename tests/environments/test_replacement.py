@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import time
 import traceback
@@ -16,7 +17,7 @@ import numpy as np
 import pytest
 from gymnasium.wrappers import TransformReward
 
-from tests.environments.fragile import LENGTH, RELEASE, noted
+from tests.environments.fragile import LEAK_BYTES, LENGTH, RELEASE, noted
 from tests.environments.pools import started
 from tests.system.test_child_process import must_end
 from tests.waiting import LIMIT_S, wait_until
@@ -26,7 +27,9 @@ from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.environments.wrapping.attribute_overrides import AttributeOverride
 from zpala.errors import EnvironmentFailed, Interrupted, UnsupportedEnvironment
-from zpala.system.child_process import ChildProcess
+from zpala.system.child_process import ChildProcess, open_children
+from zpala.system.memory import MemoryLimitCheck
+from zpala.system.process_memory import bytes_by_owner
 
 HERE = "tests.environments.fragile"
 SLOW = pytest.mark.slow
@@ -103,6 +106,25 @@ def test_an_episode_stays_complete_if_the_reset_after_it_crashes(start: Start, w
     assert steps(pool, LENGTH) == [Episode(environment, LENGTH, LENGTH) for environment in range(3)]
     assert (pool.row.valid & pool.row.terminated).all()
     assert pool.row.next_observation[:, 0].tolist() == [0, 1, 0]
+
+
+@SLOW
+def test_a_simulator_that_leaks_is_replaced_without_a_penalty(
+    start: Start, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pool = start(("leak", "step 2"), workers=3, crash_penalty=10.0)
+    steps(pool, 1)
+    # The size of the test's own process is unknown, so the machine is given 100 MB more than is now in use.
+    machine = bytes_by_owner(open_children()).total() + LEAK_BYTES // 2
+    monkeypatch.setattr("zpala.system.memory.free_bytes", lambda: machine - bytes_by_owner(open_children()).total())
+    limit = MemoryLimitCheck("auto", available=LEAK_BYTES)
+    assert not limit.exceeded(0.0)
+    assert steps(pool, 1) == []
+    assert not limit.exceeded(1000.0)
+    assert steps(pool, 1) == [Episode(1, 2.0, 2, crashed=True)]
+    assert pool.row.next_observation[:, :2].tolist() == [[0, 3], [1, 0], [0, 3]]
+    assert re.search(r"environment 1 .* has grown from \d+ MB to 2\d\d MB", caplog.text)
+    assert not limit.exceeded(2000.0)
 
 
 @SLOW

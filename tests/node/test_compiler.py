@@ -36,6 +36,7 @@ from zpala.rl.learning.aot_compilation import Function, Trace
 from zpala.rl.learning.executor import Arguments, Executor, Fixed
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.system.cgroups import cpu_name
+from zpala.system.child_process import MemoryRole, open_children
 
 ALGORITHMS: dict[str, Case] = {
     "a2c": (*CASES["a2c"][:2], spec(), {"normalize_observations": True}, set()),
@@ -208,6 +209,16 @@ def test_a_step_is_compiled_if_it_takes_much_of_a_long_run(
         compiler.learn(doubled, (torch.ones(2),), {})
         compiler.updated(100.0 + elapsed_s)
     assert ("compiling the step of learning" in caplog.text) is compiles
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("cache")
+def test_compiling_does_not_count_for_the_memory_limit() -> None:
+    with closing(compiler_of(compile=True)) as compiler:
+        compiler.learn(doubled, (torch.ones(2),), {})
+        for now in (1.0, 100.0):
+            compiler.updated(now)
+        assert [child.memory_role for child in open_children()] == [MemoryRole.IGNORED]
 
 
 def test_a_deterministic_run_does_not_decide_by_time() -> None:

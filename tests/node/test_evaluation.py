@@ -17,6 +17,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from tests.end_to_end.processes import alive
+from tests.system.chatty import LAST_LINE, flood
 from tests.waiting import LIMIT_S, wait_until
 from zpala.config.precedence import load_config
 from zpala.gossip.messages import Verdict, VerdictState
@@ -33,11 +34,11 @@ from zpala.runs.checkpoints import (
 )
 from zpala.runs.directory import NodeDirectory
 from zpala.runs.manifest import make_manifest
-from zpala.system.child_process import start_fork_server
+from zpala.system.child_process import MemoryRole, open_children, start_fork_server
 
 
 def play(node: Connection, path: Path, players: str, options: EvaluationOptions, overrides: dict[str, Any]) -> None:
-    """Replaces the child's work. The model's only parameter is its return; -1 fails, -2 hangs, and -3 is slow."""
+    """Replaces the child's work. The only parameter is the return; -1 fails, -2 hangs, -3 is slow, and -4 prints."""
     value = float(load_file(path / "model.safetensors")["w"][0])
     if players == "controller":
         value = 5.0
@@ -53,6 +54,8 @@ def play(node: Connection, path: Path, players: str, options: EvaluationOptions,
         sys.exit(7)
     if value == -2:
         time.sleep(1000)
+    if value == -4:
+        flood()
     for _ in range(80 if value == -3 else 0):
         time.sleep(0.1)
         node.send((1, 1234))
@@ -136,6 +139,25 @@ def evaluate(evaluations: Evaluator, env_steps: int) -> object:
 
 def best(node: Path) -> float:
     return float(load_checkpoint(node / "checkpoints/best").model["w"][0])
+
+
+@pytest.mark.slow
+def test_the_output_of_an_evaluation_stays_small(make: Make, model: Model, tmp_path: Path) -> None:
+    model.value = -4.0
+    assert evaluate(make(), 100) == -4.0
+    assert (tmp_path / "nodes/n0/evaluation.txt").read_text().endswith(f"{LAST_LINE}\n")
+
+
+@pytest.mark.slow
+def test_the_memory_limit_may_end_an_evaluation(make: Make, model: Model, caplog: pytest.LogCaptureFixture) -> None:
+    model.value = -2.0
+    evaluations = make()
+    evaluations.updated(100, lowest_rank=0)
+    wait_until(lambda: any(child.memory_role is MemoryRole.REPLACEABLE for child in open_children()))
+    (child,) = open_children()
+    child.kill_reason = "it has grown"
+    child.kill()
+    wait_until(lambda: "killed, because it has grown" in caplog.text)
 
 
 @pytest.mark.slow

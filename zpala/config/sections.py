@@ -252,7 +252,8 @@ class NodeConfig(Section):
     )
     max_memory_mb: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         "auto",
-        description="Memory limit in MB; above it the node saves a checkpoint and stops. auto: "
+        description="Memory limit in MB for the node with its workers, solvers and evaluations. Above it, the node "
+        "replaces the workers that have grown; if that can't help, it saves a checkpoint and stops. auto: "
         "when all processes together use 90 % of the memory of the machine or its control group, "
         "or all but 2 GB.",
     )

@@ -32,6 +32,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
+from enum import Enum, auto
 from multiprocessing import forkserver, resource_tracker
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -61,6 +62,14 @@ _lock = ForkSafeLock()  # multiprocessing keeps global state, and doesn't protec
 _children: set[ChildProcess] = set()  # the children that are not closed yet
 
 
+class MemoryRole(Enum):
+    """The way in which a node's memory limit treats a child process and the programs that it has started."""
+
+    COUNTED = auto()
+    REPLACEABLE = auto()  # The limit may kill it if it grows, because its parent can continue without it.
+    IGNORED = auto()
+
+
 class ChildProcess:
     """A process that runs ``function(connection, *arguments)``, until ``close`` ends it.
 
@@ -86,11 +95,14 @@ class ChildProcess:
     ) -> None:
         self.stdout: BinaryIO | None = None
         self.stderr: BinaryIO | None = None
+        self.memory_role = MemoryRole.COUNTED
+        self.kill_reason = ""  # the memory limit's reason for killing the child, for the owner's message
+        self.pid = 0  # until the process exists
         self._parent_ends = ExitStack()  # closes our ends of the pipes to child and watchdog
         self._process: Any = None
-        self._mark = secrets.token_hex(8)
+        self.mark = secrets.token_hex(8)
         with _lock, _main_script_hidden():
-            self._watchdog = _with_signals_blocked(functools.partial(_start_watchdog, grace_s, self._mark))
+            self._watchdog = _with_signals_blocked(functools.partial(_start_watchdog, grace_s, self.mark))
         _children.add(self)
         try:
             lifeline = self._parent_ends.enter_context(self._watchdog.stdin)
@@ -106,11 +118,11 @@ class ChildProcess:
                 setup = _Setup(
                     self._watchdog.pid,
                     streams,
-                    _environment({**(variables or {}), MARK: self._mark}),
+                    _environment({**(variables or {}), MARK: self.mark}),
                     cwd or Path.cwd(),
                 )
                 self._process = _start(start_method, setup, connection)
-            self.pid: int = self._process.pid
+            self.pid = self._process.pid
             lifeline.write(f"{self.pid}\n".encode())
             self._send_function(function, arguments)
         except BaseException:
@@ -151,7 +163,7 @@ class ChildProcess:
         if self._watchdog.returncode is None:
             with suppress(ProcessLookupError):
                 os.killpg(self._watchdog.pid, signal.SIGKILL)
-            kill_marked(self._mark)
+            kill_marked(self.mark)
 
     def close(self) -> None:
         """Kills the child and all it has started, and closes the pipes. ``poll`` keeps working."""
@@ -187,6 +199,11 @@ class ChildProcess:
         with suppress(EOFError, ConnectionError):  # the child was killed, which ``poll`` will report
             self.connection.recv_bytes()
             self.connection.send((function, arguments, known_pickles()))
+
+
+def open_children() -> list[ChildProcess]:
+    """Returns this process's children that have started and are not closed yet. Any thread may call it."""
+    return [child for child in list(_children) if child.pid]
 
 
 def end_programs_with_this_process() -> None:

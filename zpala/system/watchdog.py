@@ -26,7 +26,7 @@ def kill_marked(mark: str) -> None:
     entry = f"{MARK}={mark}".encode()
     for _ in range(_SEARCHES_MAX):
         names = os.listdir("/proc") if os.path.isdir("/proc") else []
-        marked = [int(name) for name in names if name.isdigit() and entry in _variables_of(name)]
+        marked = [int(name) for name in names if name.isdigit() and entry in variables_of(name)]
         if not marked:
             return
         for pid in marked:
@@ -34,7 +34,7 @@ def kill_marked(mark: str) -> None:
                 os.kill(pid, signal.SIGKILL)
 
 
-def _variables_of(pid: str) -> list[bytes]:
+def variables_of(pid: str) -> list[bytes]:
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
             return file.read().split(b"\0")

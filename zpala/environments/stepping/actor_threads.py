@@ -170,6 +170,8 @@ class ActorThread:
         crash = Crash(active_call.simulator, active_call.call, problem, ended_worker=True)
         if self._abandoned is not None and self._abandoned[0] is active_call:
             return replace(crash, problem=self._abandoned[1], is_timeout=True)
+        if self._worker is not None and self._worker.kill_reason:  # The current action is not at fault.
+            return replace(crash, problem=f"its worker was killed, because {self._worker.kill_reason}", culprits=())
         return crash
 
     def _close_worker(self) -> None:

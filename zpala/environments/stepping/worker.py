@@ -28,7 +28,7 @@ from zpala.environments.stepping.timeouts import EnvCallKind
 from zpala.errors import ConfigError
 from zpala.rl.rollout import EnvStepOutputs
 from zpala.rl.seeding import seed_process
-from zpala.system.child_process import ChildProcess, start_fork_server
+from zpala.system.child_process import ChildProcess, MemoryRole, start_fork_server
 from zpala.system.process_tuning import flush_denormals
 from zpala.system.signals import ending_signals
 from zpala.system.threads import POLL_INTERVAL_S
@@ -86,6 +86,13 @@ class WorkerProcess:
                 self._is_busy = False
             else:
                 self._announce(*progress.next_call)
+        if request.steps:  # Until its first step, a simulator may still be loading its data.
+            self._process.memory_role = MemoryRole.REPLACEABLE
+
+    @property
+    def kill_reason(self) -> str:
+        """The reason why the node's memory limit has killed the worker, or "" if it hasn't."""
+        return self._process.kill_reason
 
     def close(self) -> None:
         """Lets the worker close its environment instances, and then kills it and its child processes."""

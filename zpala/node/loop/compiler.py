@@ -34,7 +34,7 @@ from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.settings import NETWORK_NAMES
 from zpala.rl.spec import EnvironmentSpec
 from zpala.system.cgroups import cpu_name
-from zpala.system.child_process import ChildProcess
+from zpala.system.child_process import ChildProcess, MemoryRole
 from zpala.system.memory import free_bytes
 from zpala.system.threads import POLL_INTERVAL_S
 
@@ -274,6 +274,7 @@ class _Job:
         self._child = self._stack.enter_context(
             ChildProcess(_build, self._program, library, stdout=null, stderr=null, variables=variables)
         )
+        self._child.memory_role = MemoryRole.IGNORED  # A brief optimisation must not end the run.
 
 
 def _build(connection: Connection, program: TracedGraph, library: Path) -> None:

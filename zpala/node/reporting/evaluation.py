@@ -60,7 +60,8 @@ from zpala.runs.metrics_log import (
 )
 from zpala.runs.model_ranking import best_of, is_measured
 from zpala.runs.retraction import Retraction
-from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod, start_fork_server
+from zpala.system.child_process import START_LIMIT_S, ChildProcess, MemoryRole, StartMethod, start_fork_server
+from zpala.system.output_rate_limit import limit_output
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.wait_notices import WaitNotices
 
@@ -476,7 +477,8 @@ class Evaluator:
         if players == "all":  # A second episode shows whether the environment is deterministic.
             options = replace(options, episodes=max(2, options.episodes), seed=VERDICT_SEED)
         self._progress = (0, 0)
-        with self._output.open("wb") as output:
+        self._output.unlink(missing_ok=True)
+        with self._output.open("ab") as output:
             process = self._process = ChildProcess(
                 _play,
                 path,
@@ -489,12 +491,14 @@ class Evaluator:
                 cwd=self._working_directory,
             )
         with process:
+            limit_output(self._output, process.poll)
             with suppress(OSError):
                 niceness = min(19, os.getpriority(os.PRIO_PROCESS, 0) + NICE)
                 os.setpriority(os.PRIO_PROCESS, process.pid, niceness)
             limit_s = max(self._limit_s, START_LIMIT_S)  # The child first imports PyTorch.
             while isinstance(message := self._receive(process, limit_s), tuple):
                 self._progress = message
+                process.memory_role = MemoryRole.REPLACEABLE  # A leak here must not end the training.
                 limit_s = self._limit_s
         if isinstance(message, str):
             raise RuntimeError(f"{message} (see {self._output})")
@@ -517,6 +521,8 @@ class Evaluator:
                     return message
                 if not has_ended:
                     continue
+            if process.kill_reason:
+                return f"its process was killed, because {process.kill_reason}"
             return f"its process ended with exit status {process.wait(STOP_S)}"
         return f"its process sent no heartbeat for {limit_s:g} s"
 

@@ -115,7 +115,7 @@ class NodeSetup:
             position = peers.local_rank
         self._device_choice = choose_device(config.node.device, position)
         self.device = self._device_choice.device
-        self.memory = MemoryLimitCheck(config.node.max_memory_mb, total_bytes())
+        self.memory = MemoryLimitCheck(config.node.max_memory_mb, total_bytes(), nodes_here)
         # Other nodes on this machine may already have taken their share of the memory.
         available = min(total_bytes(), nodes_here * free_bytes())
         check_memory(self.config, self.spec, nodes_here, available)
