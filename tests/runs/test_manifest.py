@@ -270,11 +270,13 @@ def test_another_version_of_the_simulator_or_its_solver_is_reported(
     assert manifest_with(environment__id=env_id).versions["zpala"] == manifest_with().versions["zpala"]
 
 
-def test_the_engine_of_one_of_gymnasium_s_environments_is_recorded(
+def test_the_engine_of_one_of_gymnasium_s_environments_is_recorded_beside_a_damaged_package(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     install(tmp_path / "site-packages", "mujoco", "9.9")
     monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    (tmp_path / "site-packages/damaged.dist-info").mkdir()
+    (tmp_path / "site-packages/damaged.dist-info/RECORD").write_bytes(b"\xff")
     (tmp_path / "cheetah.py").write_text(SOURCE.replace("CartPole-v1", "HalfCheetah-v5"))
     env_ids = ("HalfCheetah-v5", f"{tmp_path / 'cheetah.py'}:make", "CartPole-v1")
     manifests = [make_manifest(configure(environment__id=env_id), None) for env_id in env_ids]

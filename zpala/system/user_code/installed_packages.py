@@ -6,10 +6,9 @@ find the same packages.
 
 from __future__ import annotations
 
-import functools
 import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from importlib import metadata
 
@@ -18,6 +17,9 @@ from zpala.system.user_code.source_discovery import imported_modules
 # Gymnasium's own environments get their physics from these modules.
 _ENGINES = {"gymnasium.envs.mujoco": "mujoco", "gymnasium.envs.box2d": "Box2D"}
 _RECORDED_ELSEWHERE = frozenset({"zpala", "torch", "numpy", "gymnasium", "ale_py"})
+# The errors for a package that is missing, or whose installation was interrupted.
+_UNREADABLE = (ImportError, OSError, ValueError, KeyError, TypeError)
+_TOP_LEVEL = re.compile(r"^\w+", re.MULTILINE)
 _REQUIRED_NAME = re.compile(r"[\w.-]+")
 
 
@@ -30,28 +32,31 @@ def installed_versions(names: Sequence[str]) -> dict[str, str]:
     top_levels = {module.partition(".")[0] for module in modules}
     top_levels |= {engine for prefix, engine in _ENGINES.items() if any(name.startswith(prefix) for name in modules)}
     top_levels -= sys.stdlib_module_names | _RECORDED_ELSEWHERE
-    packages = _installed(
-        package for name in sorted(top_levels) for package in _providers(tuple(sys.path)).get(name, ())
-    )
-    requirements = _installed(name for package in packages for name in _required_names(package))
-    return {package.name: package.version for package in (*packages, *requirements)}
+    providers = list(_providers(top_levels)) if top_levels else []
+    versions = {}
+    for name in [*providers, *(required for package in providers for required in _required_names(package))]:
+        with suppress(*_UNREADABLE):
+            fields = metadata.metadata(name)
+            if fields["Version"]:
+                versions[fields["Name"]] = fields["Version"]
+    return dict(sorted(versions.items()))
 
 
-@functools.lru_cache(maxsize=1)  # It reads a file of every installed package.
-def _providers(search_path: tuple[str, ...]) -> Mapping[str, list[str]]:
-    """Returns the packages that provide each top-level module. The result is cached for one ``search_path``."""
-    return metadata.packages_distributions()
+def _providers(top_levels: set[str]) -> Iterator[str]:
+    """Yields the names of the installed packages that provide any of these modules.
+
+    ``metadata.packages_distributions`` is much slower, and fails if any package has damaged metadata.
+    """
+    for package in metadata.distributions():
+        with suppress(*_UNREADABLE):
+            files = package.read_text("top_level.txt") or package.read_text("RECORD") or ""
+            if top_levels.intersection(_TOP_LEVEL.findall(files)) and package.name:
+                yield package.name
 
 
-def _installed(names: Iterable[str]) -> list[metadata.Distribution]:
-    packages = []
-    for name in filter(None, names):  # The remains of an interrupted installation have no name.
-        with suppress(metadata.PackageNotFoundError):
-            packages.append(metadata.distribution(name))
-    return [package for package in packages if package.metadata.get_all("Name") and package.metadata.get_all("Version")]
-
-
-def _required_names(package: metadata.Distribution) -> list[str]:
+def _required_names(package: str) -> list[str]:
     """Returns the names of a package's requirements, without those of its extras."""
-    required = [text for text in package.requires or () if "extra" not in text.partition(";")[2]]
-    return [match[0] for text in required if (match := _REQUIRED_NAME.match(text))]
+    with suppress(*_UNREADABLE):
+        required = [text for text in metadata.requires(package) or () if "extra" not in text.partition(";")[2]]
+        return [match[0] for text in required if (match := _REQUIRED_NAME.match(text))]
+    return []
