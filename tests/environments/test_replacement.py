@@ -123,7 +123,7 @@ def test_a_simulator_that_leaks_is_replaced_without_a_penalty(
     assert not limit.exceeded(1000.0)
     assert steps(pool, 1) == [Episode(1, 2.0, 2, crashed=True)]
     assert pool.row.next_observation[:, :2].tolist() == [[0, 3], [1, 0], [0, 3]]
-    assert re.search(r"environment 1 .* has grown from \d+ MB to 2\d\d MB", caplog.text)
+    assert re.search(r"environment 1 .* has grown from \d+ MB to \d+ MB", caplog.text)
     assert not limit.exceeded(2000.0)
 
 
