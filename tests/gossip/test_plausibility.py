@@ -249,7 +249,7 @@ def test_a_sleeper_copies_the_model_although_it_makes_updates_before_it_has_reco
     cluster.network.partition([0], [1])
     cluster.resume(1)
     before = sleeper.updates
-    assert cluster.run(20.0, lambda: sleeper.updates == before + 8)
+    assert cluster.run(30.0, lambda: sleeper.updates == before + 15)
     sleeper.vector[:-1] = 2.0  # At the end of a schedule, these updates learn nothing.
     cluster.network.heal()
     for _ in range(40):
