@@ -115,10 +115,12 @@ def test_statistics_of_observations_see_what_is_valid() -> None:
     torch.testing.assert_close(mean, rollout.observations[:-1][rollout.valid].mean(0), rtol=1e-4, atol=1e-4)
 
 
-def test_the_gradient_is_scaled_down() -> None:
+@pytest.mark.parametrize("nodes", [1, 4])
+def test_the_gradient_is_scaled_down_to_the_threshold_that_the_node_has_set(nodes: int) -> None:
     agent = q_agent(NStepQ, NStepQSettings(max_grad_norm=0.01))
+    agent.max_grad_norm.mul_(nodes)
     assert agent.update(noisy_rollout(agent, 6, 4, FOUR), 0.0, 0.0).named["grad_norm"] > 0.1
-    assert agent.flat.gradients.norm().item() == pytest.approx(0.01, rel=1e-3)
+    assert agent.flat.gradients.norm().item() == pytest.approx(nodes * 0.01, rel=1e-3)
 
 
 def test_the_target_follows_after_n_updates_and_when_a_peers_state_was_loaded() -> None:

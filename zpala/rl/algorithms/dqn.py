@@ -84,4 +84,4 @@ class DQN(QLearning, OffPolicy):
         weights = torch.full_like(targets, 1.0 / len(targets))
         loss = q_loss(q_values, targets, weights, self.settings.loss)
         mean_q = q_values.mean()
-        return backward_and_clip(self.flat, loss, self.settings.max_grad_norm, (mean_q,))
+        return backward_and_clip(self.flat, loss, self.max_grad_norm, (mean_q,))

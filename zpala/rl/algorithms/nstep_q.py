@@ -111,4 +111,4 @@ class NStepQ(QLearning):
         q_values = all_q_values.gather(-1, actions.unsqueeze(-1)).squeeze(-1)
         loss = q_loss(q_values, targets, weights, self.settings.loss)
         mean_q = torch.dot(q_values, weights)
-        return backward_and_clip(self.flat, loss, self.settings.max_grad_norm, (mean_q,))
+        return backward_and_clip(self.flat, loss, self.max_grad_norm, (mean_q,))

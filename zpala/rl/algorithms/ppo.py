@@ -290,7 +290,7 @@ class PPO(PolicyGradient):
         evaluated = self.policy.evaluate(output.policy, steps[ACTIONS])
         loss = ppo_loss(evaluated, output.values, steps, minibatch, self.settings, self._entropy_coefficient)
         total = self._with_penalty(loss.total, output.policy, steps[RETURNS] - steps[VALUES], minibatch.valid)
-        return backward_and_clip(self.flat, total, self.settings.max_grad_norm, loss[1:])
+        return backward_and_clip(self.flat, total, self.max_grad_norm, loss[1:])
 
     def _unroll(self, columns: Tensor, fixed: Fixed) -> ActorCriticOutput:
         return self.network.unroll(*(fixed[name][:, columns] for name in (OBSERVATIONS, BEGINS, STATES_BEFORE)))

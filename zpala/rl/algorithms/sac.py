@@ -234,14 +234,14 @@ class SAC(OffPolicy):
             # Use mean absolute values, because a single outlier would dominate a root mean square.
             noise = errors.abs().mean().square() / inputs.rewards.abs().mean().clamp(min=1e-6)
             total = total + PENALTY_WEIGHT * noise * self.policy.penalty(outputs, weights)
-        return backward_and_clip(self.flat, total, self.settings.max_grad_norm, statistics)
+        return backward_and_clip(self.flat, total, self.max_grad_norm, statistics)
 
     def _critic_gradient(self, inputs: SACBatch, fixed: Fixed) -> Tensor:
         """Backpropagates only the critics' loss, for optimiser steps without a policy update. ``fixed`` is unused."""
         features = self.network.critics.features(self.network.critic_inputs(inputs.observations))
         critic_loss, mean_q, _ = self._critic_loss(inputs, features)
         statistics = (critic_loss, mean_q)
-        return backward_and_clip(self.flat, critic_loss, self.settings.max_grad_norm, statistics)
+        return backward_and_clip(self.flat, critic_loss, self.max_grad_norm, statistics)
 
     def _critic_loss(self, inputs: SACBatch, features: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Returns both critics' summed soft Bellman losses, the batch's mean Q-value, and the TD errors f32[2, B]."""
