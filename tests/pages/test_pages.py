@@ -168,6 +168,13 @@ def test_the_examples_are_valid_run_files(name: str) -> None:
     assert config.preset in preset_names()
 
 
+def test_the_extra_ray_has_the_commands_of_its_guide() -> None:
+    """Without its own extra ``default``, Ray refuses ``ray job submit``."""
+    assert "ray job submit" in (ROOT / "examples/docs/guides/ray.md").read_text()
+    (requirement,) = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["ray"]
+    assert requirement.startswith("ray[default]")
+
+
 def test_constraints_cover_the_direct_dependencies() -> None:
     file = tomllib.loads((ROOT / "pyproject.toml").read_text())
     lists = [
