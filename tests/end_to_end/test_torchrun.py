@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.end_to_end.processes import PACED, SMALL, ZPALA, Process, Processes, spread
@@ -68,6 +69,36 @@ def test_two_agents_with_separate_folders_train_one_run_and_resume_it(processes:
             versions.append(max(state["cluster_env_steps"] for state in states))
     assert versions[1] > versions[0]
     assert_is_secret(token, tmp_path, outputs)
+
+
+@pytest.mark.skipif(OBSTACLE is not None, reason=str(OBSTACLE))
+def test_elastic_agents_restart_all_nodes_after_one_is_killed(processes: Processes, tmp_path: Path) -> None:
+    token = new_token()
+    options = ("--nnodes", 2, "--rdzv-backend", "c10d", "--rdzv-endpoint", ADDRESSES[0], "--max-restarts", 3)
+    folders = [tmp_path / "first", tmp_path / "second"]
+    with namespaces.two_hosts() as cable:
+        agents = []
+        for host, folder in zip(cable.hosts, folders, strict=True):
+            folder.mkdir()
+            own = ("--local-addr", host.address, "--rdzv-conf", f"is_host={host.address == ADDRESSES[0]}")
+            arguments = (*TORCHRUN, *options, *own, *NODE, *PACED, "--total-env-steps", 10**9)
+            agents.append(processes(*arguments, command=host.command, cwd=folder, ZPALA_TOKEN=token))
+        for agent in agents:
+            agent.wait_for("averaged with 1/1 peers")
+        (node,) = psutil.Process(agents[1].pid).children()
+        node.kill()
+        survivor, restarted = agents
+        survivor.wait_for(r"ended \(signal\)")
+        restarted.wait_for("received parameters of version [1-9]")
+        for agent in agents:
+            agent.wait_for("averaged with 1/1 peers", after=len(agent.lines))
+        assert "continuing the run" in survivor.text
+
+        # The guide warns that torchrun takes a stop for a failure.
+        command = cable.hosts[0].command
+        stop = processes(*ZPALA, "stop", "runs/latest", command=command, cwd=folders[0], ZPALA_TOKEN=token)
+        assert stop.end() == 0, stop.text
+        survivor.wait_for("continuing the run", after=len(survivor.lines))
 
 
 def test_agents_with_different_tokens_do_not_train(processes: Processes, tmp_path: Path) -> None:
