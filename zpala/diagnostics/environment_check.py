@@ -38,6 +38,7 @@ from zpala.environments.stepping.preflight import (
 )
 from zpala.errors import ConfigError, EnvironmentFailed
 from zpala.node.setup.build import check_parts
+from zpala.node.setup.ignored_settings import describe_flattened_images
 from zpala.rl.action_spaces import Box
 from zpala.rl.observation_layout import is_image, unpack
 from zpala.rl.spec import MASK, EnvironmentSpec
@@ -245,7 +246,9 @@ class _Check:
         report.observation = spec.observation()
         report.action = spec.actions.describe()
         report.agents = spec.agents
-        check_parts(Config(environment=self._settings), spec)
+        config = Config(environment=self._settings)
+        check_parts(config, spec)
+        report.warnings += describe_flattened_images(config, spec)
         if spec.masked is None and not isinstance(spec.actions, Box):
             report.warnings += [
                 f"{part.name!r} is no action mask: the agent may take any action. Return one "

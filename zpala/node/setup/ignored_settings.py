@@ -14,6 +14,7 @@ from operator import attrgetter
 from zpala.config.sections import Config, fields
 from zpala.config.settings_source import SettingsSource
 from zpala.config.toml_files import preset_source
+from zpala.environments.adapters.create import takes_num_envs
 from zpala.environments.stepping.preflight import is_shipped
 from zpala.errors import ConfigError
 from zpala.gossip.hosts import HostList
@@ -49,10 +50,8 @@ def refuse_unusable_network(config: Config, spec: EnvironmentSpec, network: Netw
     """
     name = config.network.name
     if name in IMAGE_TRUNKS and not spec.images and name not in _default_values(config, "network.name"):
-        raise ConfigError(
-            f"network: {name} needs images of at least {IMAGE_MIN} x {IMAGE_MIN} pixels, "
-            f"which {spec.id} doesn't have. Use mlp for vectors."
-        )
+        reasons = "; ".join(describe_flattened_images(config, spec)) or f"{spec.id} has none. Use mlp for vectors"
+        raise ConfigError(f"network: {name} needs images, but {reasons}.")
     is_ignored = config.network.normalize_observations and network.inputs.normalizer is None
     if is_ignored and True not in _default_values(config, "network.normalize_observations"):
         supported = "vectors or one image, not for a Dict or Tuple of only images"
@@ -75,7 +74,11 @@ def describe_flattened_images(config: Config, spec: EnvironmentSpec) -> list[str
         elif len(shape) > 2:
             reason = f"an image needs at least {IMAGE_MIN} x {IMAGE_MIN} pixels"
         elif len(shape) == 2 and min(shape) >= IMAGE_MIN:
-            reason = "its numbers don't all have the same finite bounds. If it is an image, add an axis of length 1"
+            reason = "its numbers don't all have the same finite bounds. If it is an image, "
+            if spec.parts or spec.bare_part or spec.parallel or takes_num_envs(config.environment.id):
+                reason += f"give it the shape {[1, *shape]}"
+            else:
+                reason += f'add --wrapper "ReshapeObservation({(1, *shape)})"'
         else:
             continue
         lines.append(f"{label} {list(shape)} gets no convolutions, because {reason}")
