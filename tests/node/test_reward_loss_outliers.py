@@ -7,7 +7,9 @@ import pytest
 import torch
 
 from tests.rl.rollouts import spec
-from zpala.node.reporting.reward_loss_outliers import RewardLossOutlierCheck
+from zpala.config.precedence import load_config
+from zpala.node.reporting.reward_loss_outliers import RewardLossOutlierCheck, RewardSizeCheck
+from zpala.node.setup.build import create_algorithm
 from zpala.rl.rollout import Rollout
 
 ROWS = 16
@@ -40,3 +42,30 @@ def test_sparse_rewards_and_costs_that_vanish_are_ordinary(caplog: pytest.LogCap
     rising_losses = np.geomspace(1e-9, 1e5, 200)
     assert not warnings_of(1000.0 * (steps % 8 == 0), rising_losses, caplog)
     assert not warnings_of(-(0.8 ** (steps % 200)), rising_losses, caplog)
+
+
+@pytest.mark.parametrize(
+    ("settings", "reward", "advice"),
+    [
+        ({"name": "ppo"}, 1000.0, "algorithm.scale_rewards=true"),
+        ({"name": "a2c"}, -100.0, "algorithm.scale_rewards=true"),
+        ({"name": "nstep_q"}, 1000.0, "a wrapper"),
+        ({"name": "ppo"}, -16.0, None),
+        ({"name": "ppo", "scale_rewards": True}, 1000.0, None),
+        ({"name": "ppo", "clip_rewards": True}, 1000.0, None),
+    ],
+)
+def test_large_rewards_are_named_once_unless_they_are_scaled(
+    settings: dict[str, object], reward: float, advice: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Raw rewards, invalid steps, and the first rewards of NormalizeReward don't count."""
+    config = load_config(None, {f"algorithm.{name}": value for name, value in settings.items()})
+    size = RewardSizeCheck(create_algorithm(config, spec(), 0, torch.device("cpu")))
+    rollout = Rollout(spec(), 500, 2)
+    rollout.valid[:, 0] = True
+    rollout.raw_rewards.fill_(1e6)
+    rollout.rewards.fill_(1e6)
+    for rollout.rewards[:, 0] in (100.0, reward, reward, reward):
+        size.check(rollout)
+    assert [str(advice) in message for message in caplog.messages] == ([True] if advice else [])
+    assert (f"of {abs(reward):.3g}," in caplog.text) == bool(advice)

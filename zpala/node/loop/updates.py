@@ -16,7 +16,7 @@ from zpala.errors import ConfigError, Error, ExitCode
 from zpala.gossip.magnitudes import ExperienceMeter, bounded
 from zpala.gossip.messages import Magnitudes
 from zpala.node.reporting.metrics import MetricsAggregator
-from zpala.node.reporting.reward_loss_outliers import RewardLossOutlierCheck
+from zpala.node.reporting.reward_loss_outliers import RewardLossOutlierCheck, RewardSizeCheck
 from zpala.rl.learning.algorithm import Algorithm, learn_from
 from zpala.rl.learning.hyperparameters import value_at
 from zpala.rl.learning.off_policy import OffPolicy
@@ -33,6 +33,7 @@ class Updater:
         self._progress = report.progress
         self._faults = faults
         self._outliers = RewardLossOutlierCheck(clips_rewards=algorithm.settings.clip_rewards)
+        self._reward_size = RewardSizeCheck(algorithm)
         self._began_at = math.inf  # the beginning of the update that is under way
         self._lr_factor = 1.0
         self._largest_lr = 0.0  # the largest scheduled learning rate since ``take_magnitudes``
@@ -64,6 +65,7 @@ class Updater:
         self._outliers.check(
             rollout, statistics.named, self._progress.cluster_env_steps + self._progress.open_env_steps
         )
+        self._reward_size.check(rollout)
         self.report.updated(statistics, lr, self._lr_factor)
         return time.monotonic() - began_at
 

@@ -1,4 +1,4 @@
-"""Warns of a reward or a loss that is far larger than usual, because it can ruin a critic permanently."""
+"""Warns of large rewards, and of a reward or a loss that is far larger than usual, because they can ruin a critic."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from zpala.rl.algorithms.sac import SAC
+from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.rollout import Rollout
 
 # The usual size is this quantile of the absolute values of a process's first rewards or losses. Zeros are left out,
@@ -19,6 +21,9 @@ FIRST_REWARDS = 300
 FIRST_LOSSES = 5
 REWARD_FACTOR = 1e4
 LOSS_FACTOR = 1e6  # Losses are squared errors, and grow with the returns. So the usual loss counts as at least 1.
+# Rewards are large if their root mean square exceeds this. That of Pendulum and LunarLander stays below it.
+LARGE_REWARD = 20.0
+LARGE_REWARD_STEPS = 1_000  # The root mean square is judged after this number of steps.
 
 _log = logging.getLogger(__name__)
 
@@ -80,3 +85,33 @@ class RewardLossOutlierCheck:
             self._warned_of_loss = True
             text = "losses/%s has exploded from %.3g to %.3g at %s env_steps. Look for extreme rewards, or reduce --lr"
             _log.warning(text, name, losses.usual, value, f"{env_steps:,}")
+
+
+class RewardSizeCheck:
+    """Warns once if the rewards from which ``algorithm`` learns are large, unless it clips or scales them."""
+
+    def __init__(self, algorithm: Algorithm) -> None:
+        settings = algorithm.settings
+        self._can_scale = hasattr(settings, "scale_rewards")
+        is_correcting_sac = isinstance(algorithm, SAC) and algorithm.network.inputs.controller is not None
+        self._is_done = settings.clip_rewards or getattr(settings, "scale_rewards", False) or is_correcting_sac
+        self._is_first = True
+        self._squares = 0.0
+        self._count = 0
+
+    def check(self, rollout: Rollout) -> None:
+        if self._is_done or self._is_first:  # The first rewards of a new NormalizeReward are up to 100.
+            self._is_first = False
+            return
+        arrays = rollout.arrays()
+        rewards = arrays["rewards"][arrays["valid"]].astype(np.float64)
+        self._squares += float(rewards @ rewards)
+        self._count += len(rewards)
+        if self._count >= LARGE_REWARD_STEPS and self._squares > self._count * LARGE_REWARD**2:
+            self._is_done = True
+            _log.warning(
+                "the rewards have a root mean square of %.3g, and networks learn best from numbers around 1. "
+                "If the return doesn't rise, add %s",
+                (self._squares / self._count) ** 0.5,
+                "--set algorithm.scale_rewards=true" if self._can_scale else "a wrapper that divides them by that",
+            )
