@@ -233,3 +233,30 @@ def test_a_wait_at_the_barrier_can_be_interrupted(pool: ThreadPoolExecutor) -> N
     future = pool.submit(node.run)
     node.interrupt.set()
     assert isinstance(future.exception(LIMIT_S), Interrupted)
+
+
+def test_an_interrupted_node_first_adds_the_deltas_that_have_arrived(pool: ThreadPoolExecutor) -> None:
+    """Its checkpoint would otherwise have its last step without the averaging."""
+
+    def learn(node: Node, port: GossipConnection) -> None:
+        port.updated()
+        deadline = time.monotonic() + LIMIT_S
+        if node.rank == 0:
+            while not port._buffers.deltas:
+                assert time.monotonic() < deadline
+                port._publish(ProcessProgress(updates=1), urgent=True)
+                port._receive(0.01)
+            node.interrupt.set()
+            with pytest.raises(Interrupted):
+                node.step(port, 0.0)
+            assert not port._buffers.deltas
+            assert port.applied
+        while time.monotonic() < deadline:
+            node.step(port, 0.0)
+
+    hosts = host_list(2)
+    nodes = [Node(rank, hosts, GossipSettings(), learn, budget=10**9, start=1.0) for rank in range(2)]
+    futures = [pool.submit(node.run, nodes) for node in nodes]
+    error = futures[0].exception(LIMIT_S)
+    nodes[1].interrupt.set()
+    assert isinstance(error, Interrupted), error

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
+import os
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -51,3 +54,17 @@ class Recorder(A2C):
 
     def _record(self, name: str) -> None:
         self.calls.append(Call(name, self.flat.parameters.numpy().copy(), self.optimizer.steps))
+
+
+class ActingLog(A2C):
+    """A2C, which appends a digest of the model of each rollout to the file acted-PID."""
+
+    def begin(self, rollout: Rollout, progress: float) -> None:
+        model = {name: tensor.detach().numpy() for name, tensor in self.flat.named_parameters().items()}
+        with open(f"acted-{os.getpid()}", "a") as file:
+            print(digest_of(model), file=file)
+        super().begin(rollout, progress)
+
+
+def digest_of(model: Mapping[str, NDArray[Any]]) -> str:
+    return hashlib.sha256(b"".join(model[name].tobytes() for name in sorted(model))).hexdigest()

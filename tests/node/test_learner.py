@@ -113,7 +113,7 @@ class Node:
             with connection as self.port:
                 self.port.join()
                 with pytest.raises(Interrupted):
-                    learner.train(after_round=lambda: False)
+                    learner.train(after_round=lambda: False, after_averaging=lambda: None)
         finally:
             environments.close()
             claim.close()

@@ -158,8 +158,9 @@ class GossipConnection:
         offered only if the call blocks.
         """
         self.applied.clear()
-        self._receive()
+        self._take_events()
         self._load_and_add()
+        self._raise_if_stopped()  # Only now, so that the final checkpoint has the averaged model.
         if not hold_back:
             self._publish(progress)
         self._capture()
@@ -321,10 +322,16 @@ class GossipConnection:
     # ---- between the proxy and the model ---------------------------------------------------------
 
     def _receive(self, limit_s: float = 0.0) -> None:
-        """Handles all queued events from the gossip thread, and waits up to ``limit_s`` for the first one."""
+        self._raise_if_stopped()
+        self._take_events(limit_s)
+
+    def _raise_if_stopped(self) -> None:
         self._control.supervisor.raise_if_failed()
         if self._control.interrupted():
             raise Interrupted
+
+    def _take_events(self, limit_s: float = 0.0) -> None:
+        """Handles all queued events from the gossip thread, and waits up to ``limit_s`` for the first one."""
         try:
             self._handle_event(self.proxy.events.get(timeout=limit_s))
             while True:

@@ -410,7 +410,7 @@ class Node:
                     stack.callback(self._judge_last_update)
                     # A finished run makes no update when it resumes, but its comparison with the controller may be due.
                     self._evaluations.updated(self._progress.cluster_env_steps, connection.view.lowest_rank)
-                    reason = self._learner.train(self._after_update)
+                    reason = self._learner.train(self._after_update, self._after_averaging)
                     if rendezvous_client is not None:
                         rendezvous_client.ignore_finish()
                     self._link.drain(reason)
@@ -486,13 +486,17 @@ class Node:
         return True
 
     def _after_update(self) -> bool:
-        """Runs callbacks, evaluations and checkpoints. Returns whether a callback ends the run."""
+        """Runs the callbacks, and returns whether one of them ends the run."""
         self._callbacks.updated(self.report.take_episodes(), self._progress.fraction)
         self._setup.algorithm.executor.updated(time.monotonic())
         # The writer thread may have finished a checkpoint since the last update.
         if self._saver.last != self._announced:
             self._announced = self._saver.last
             self._callbacks.call("on_checkpoint", self._announced)
+        return self._callbacks.stopped
+
+    def _after_averaging(self) -> None:
+        """Starts the evaluation and the checkpoint that are due."""
         self._evaluations.judged(self._connection.view.verdict, self._progress.cluster_env_steps)
         self._evaluations.updated(self._progress.cluster_env_steps, self._connection.view.lowest_rank)
         # A row of metrics has room for one evaluation, so results would queue up if rows were less frequent.
@@ -503,7 +507,6 @@ class Node:
         if self._saver.due() and self._link.may_save():
             self._callbacks.keep_state()
             self._saver.save()
-        return self._callbacks.stopped
 
     def _report_work(self) -> None:
         """Logs a row of metrics if one is due, and reports progress to the rendezvous and the liveness probe."""

@@ -41,10 +41,12 @@ class Learner:
         self._has_stepped = False  # whether the optimiser has made a step in this round
         updates.algorithm.optimizer.hooks.append(self._after_optimizer_step)
 
-    def train(self, after_round: Callable[[], bool]) -> EndReason:
+    def train(self, after_round: Callable[[], bool], after_averaging: Callable[[], None]) -> EndReason:
         """Trains until the run is over, and returns the reason.
 
         ``after_round`` is called after each iteration of collecting and learning, and returns true to end the run.
+        ``after_averaging`` follows it once the model is the one with which the node acts next. Before that, the model
+        may contain a delayed step without its averaging; see ``gossip/growing_batch.py``.
 
         Raises:
             Interrupted: A signal or the memory limit has ended training.
@@ -53,17 +55,18 @@ class Learner:
         """
         is_stopped = False
         with reminders(lambda training_s: self._updates.tell_of_long_update()):
-            while True:
-                self._link.average_between_updates()
-                if reason := self._reason_to_end(is_stopped):
-                    break
+            self._link.average_between_updates()
+            while not (reason := self._reason_to_end(is_stopped)):
                 try:
                     self._collect_and_learn()
                 except _RoundAbandonedError:
                     if self._link.view.finish_reason:
+                        self._link.average_between_updates()
                         continue
                 self._report_work()
                 is_stopped = after_round()
+                self._link.average_between_updates()
+                after_averaging()
         while not self._strategy.try_to_finish(self._link):
             pass  # Each attempt waits for the peers, and the strategy gives up after ``gossip.exchange_timeout_s``.
         if self._progress.env_steps:  # A slow node may not have ended a single round.
