@@ -7,13 +7,14 @@ import signal
 
 import pytest
 
-from tests.end_to_end.processes import Processes, alive
+from tests.end_to_end.processes import SMALL, Processes, alive, column
 from tests.environments.pools import specification
+from tests.node.recording import digest_of
 from tests.runs.evaluations import evaluation_json
 from tests.waiting import wait_until
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
-from zpala.runs.checkpoints import EVALUATION, CheckpointContent, CheckpointFolder, load_checkpoint
+from zpala.runs.checkpoints import EVALUATION, CheckpointContent, CheckpointFolder, checkpoint_paths, load_checkpoint
 from zpala.runs.manifest import make_manifest
 from zpala.runs.metrics_log import read_rows
 
@@ -88,3 +89,61 @@ def test_a_killed_node_leaves_no_evaluation(processes: Processes) -> None:
     assert alive(evaluation)
     node.send(signal.SIGKILL)
     wait_until(lambda: not alive(evaluation))
+
+
+VARIETY = """
+import gymnasium, numpy as np
+
+class Variety(gymnasium.Env):
+    observation_space = gymnasium.spaces.Box(-1.0, 1.0, (2,), np.float32)
+    action_space = gymnasium.spaces.Discrete(2)
+
+    def reset(self, *, seed=None, options=None):
+        self._actions = []
+        return np.zeros(2, np.float32), {}
+
+    def step(self, action):
+        self._actions.append(int(action))
+        has_ended = len(self._actions) == 40
+        return np.zeros(2, np.float32), 1000.0 * has_ended * len(set(self._actions)), has_ended, False, {}
+"""
+
+
+def test_a_run_names_the_settings_that_it_needs_and_resumes_with_them(processes: Processes) -> None:
+    """An episode returns 1,000 for each different action, so the best action gets half of the training return."""
+    (processes.folder / "variety.py").write_text(VARIETY)
+    options = ("--env", "variety.py:Variety", "--workers", 0, "--lr", 1e-9, "--eval-every", 2000, "--run-dir", "run")
+    greedy = processes("launch", "-n", 1, *SMALL, *options, "--total-env-steps", 2000)
+    assert greedy.end() == 0, greedy.text
+    assert "evaluation return 1000" in greedy.text
+    assert "--set run.eval_stochastic=true" in greedy.text
+    assert "--set algorithm.scale_rewards=true" in greedy.text
+
+    sampled = processes("launch", "run", "--resume", "--total-env-steps", 4000, "--set", "run.eval_stochastic=true")
+    assert sampled.end() == 0, sampled.text
+    sampled.wait_for(r"evaluation return 2000.* with sampled actions; the best model, at 4,0")
+    sampled.wait_for("eval run/best --stochastic$")
+    assert "run.eval_stochastic=true" not in sampled.text
+
+
+def test_checkpoints_and_evaluations_have_the_model_with_which_the_node_acts(processes: Processes) -> None:
+    """With a growing batch, an update adds the last update's step, whose averaging arrives only afterwards."""
+    options = ("--env=CartPole-v1", "--workers=1", "--set=algorithm.optimizer=soap", "--set=gossip.max_staleness=2")
+    options += ("--algorithm=tests.node.recording:ActingLog", "--total-env-steps=1000000000", "--eval-every=600")
+    options += (
+        "--set=run.checkpoint_interval_s=0.01",
+        "--set=run.checkpoint_limit=100000",
+        "--set=run.eval_episodes=1",
+    )
+    hosts = processes.hosts(2)
+    nodes = [processes.node(hosts, "--name", name, *options) for name in ("n0", "n1")]
+    nodes[0].wait_for("aims at 0.35 exchange")
+    nodes[0].wait_for("the best so far")
+    folder = processes.folder / "run/nodes/n0/checkpoints"
+    wait_until(lambda: len(checkpoint_paths(folder)) >= 20)
+    saved = [digest_of(load_checkpoint(path).model) for path in (folder / "best", *checkpoint_paths(folder)[:20])]
+    log = processes.folder / f"acted-{nodes[0].pid}"
+    size = log.stat().st_size
+    wait_until(lambda: log.stat().st_size > size)
+    assert column(folder.parent, "gossip/deltas_applied")[-1] > 0
+    assert set(saved) <= set(log.read_text().split())

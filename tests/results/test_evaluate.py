@@ -8,6 +8,7 @@ import shutil
 import threading
 import warnings
 from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -488,6 +489,49 @@ def test_endless_episodes_are_cut_off(
     assert (score.episodes, score.length, score.mean) == (3, length, length)
     assert ("environment.max_episode_steps" in evaluation.table()) == warns
     assert bool(json.loads(evaluation.json())["warning"]) == warns
+
+
+def test_progress_counts_episodes_and_steps_instead_of_guessing_a_share(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The training episodes had 2 steps, and those of the evaluation don't end."""
+    shown: list[object] = []
+    monkeypatch.setattr(evaluate, "CUT_OFF_STEPS", 50)
+    monkeypatch.setattr(evaluate, "progress", lambda text: nullcontext(shown.append))
+    config = configure(LENGTHS, endless=True)
+    for node in ("n0", "n1"):
+        save(tmp_path / "run", node, config, parameters_of(config, 0), report={"episodes": [[0.0, 2, {}]]})
+    evaluated([tmp_path / "run"], episodes=1)
+    assert "0 of 3 episodes, 10 env_steps, an episode is cut off after 50" in shown
+    assert "2 of 3 episodes, 149 env_steps, an episode is cut off after 50" in shown
+
+
+@pytest.mark.parametrize(
+    ("training", "stochastic", "overrides", "warns"),
+    [
+        ([19.0, 21.0] * 50, False, {}, True),
+        ([19.0, 21.0] * 50, True, {}, False),
+        ([19.0, 21.0] * 50, False, {"environment.args.endless": True}, False),
+        ([20.0] * 2, False, {}, False),
+        ([10.5] * 100, False, {}, False),
+        ([-80.0, 120.0] * 50, False, {}, False),
+        ([1.0] * 100, False, {}, False),
+    ],
+    ids=["far higher", "sampled", "other arguments", "few episodes", "a little higher", "noisy", "lower"],
+)
+def test_a_far_higher_training_return_names_sampled_evaluations(
+    training: list[float], stochastic: bool, overrides: dict[str, object], warns: bool, tmp_path: Path
+) -> None:
+    config = configure(f"{__name__}:ten_steps")
+    episodes = [[value, 10, {}] for value in training]
+    save(tmp_path / "run", "n0", config, parameters_of(config, 0), report={"episodes": episodes})
+    evaluation = evaluate_runs([tmp_path / "run"], EvaluationOptions(10, stochastic), overrides=overrides)
+    assert evaluation.scores[0].mean == 10
+    assert ("run.eval_stochastic" in evaluation.warning) == ("--stochastic" in evaluation.warning) == warns
+
+
+def ten_steps(endless: bool = True) -> gymnasium.Env[Any, Any]:
+    return TimeLimit(Lengths(endless), 10)
 
 
 def complaining() -> Lengths:

@@ -112,6 +112,8 @@ def test_a_script_uses_the_file_and_a_wrong_one_is_not_written(tmp_path: Path, m
         "algorithm__name": "dqn",
         "network__dueling": True,
         "network__normalize_observations": True,
+        "run__eval_every": 100,
+        "run__eval_stochastic": True,
     }
     run = untrained(tmp_path, environment__wrappers=["NormalizeReward"], **settings)
     file = tmp_path / "new" / "policy.onnx"
@@ -127,6 +129,7 @@ def test_a_script_uses_the_file_and_a_wrong_one_is_not_written(tmp_path: Path, m
     monkeypatch.setattr("zpala.results.onnx_export.load_agent", load_while_training)
     text = export(run / "nodes/n0/checkpoints/final", file)
     assert "policy for tests.results.test_onnx_export:Random in NormalizeReward\n" in text
+    assert "not in the file: the sampling of run.eval_stochastic" in text
     monkeypatch.undo()
     session = onnxruntime.InferenceSession(file)
     actions = session.run(["action"], {"observation": np.random.default_rng(1).normal(size=(50, 3))})[0]

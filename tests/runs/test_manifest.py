@@ -123,6 +123,7 @@ def test_manifests_differ_in_code_and_settings_of_learning_but_not_in_folders(tm
         ({"environment__args": {"sutton_barto_reward": True}}, False, False),
         ({"environment__wrappers": ["TimeLimit(5)"]}, False, False),
         ({"run__eval_every": 5, "run__eval_args": {"sutton_barto_reward": True}}, True, False),
+        ({"run__eval_every": 5, "run__eval_stochastic": True}, True, False),
         ({"environment__controller": 0}, True, False),
         ({"run__eval_every": 5, "environment__num_envs": 3, "algorithm__lr": 0.1}, True, True),
     ],

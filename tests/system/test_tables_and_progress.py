@@ -9,6 +9,7 @@ import pytest
 from rich import box
 from rich.table import Table
 
+from tests.waiting import wait_until
 from zpala.system.tables_and_progress import console_for, progress, render_table
 
 
@@ -62,3 +63,16 @@ def test_a_notebook_gets_plain_text(monkeypatch: pytest.MonkeyPatch) -> None:
     console.print("[red]n1", style="bold")
     assert stream.getvalue() == "[red]n1\n"
     assert not console.is_terminal
+
+
+@pytest.mark.parametrize(("state", "words"), [(0.999, "99 %"), ("1 of 2 episodes", "1 of 2 episodes")])
+def test_progress_shows_a_share_that_is_rounded_down_or_a_text(
+    state: float | str, words: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stream = Stream(False)
+    monkeypatch.setattr(sys, "stderr", stream)
+    monkeypatch.setattr("zpala.system.wait_notices.FIRST_NOTICE_S", 0.01)
+    monkeypatch.setattr("zpala.system.wait_notices.NOTICE_INTERVAL_S", 0.01)
+    with progress("playing") as advance:
+        advance(state)
+        wait_until(lambda: f"playing ({words}, " in stream.getvalue())

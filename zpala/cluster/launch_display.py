@@ -455,7 +455,8 @@ class RunProgressDisplay:
             return [problem, f"stop: {self._command('stop')}", f"watch and fetch: {resume}"]
         # The run is over if any node has finished, even if another one was killed before.
         if status in FINISHED_CODES or any(node.state is DisplayState.FINISHED for node in nodes):
-            lines = [f"next: {self._command('eval', 'best' if has_best else '')}"]
+            option = " --stochastic" if self._config.run.eval_stochastic else ""
+            lines = [f"next: {self._command('eval', 'best' if has_best else '')}{option}"]
             if self._config.environment.controller is not None:
                 lines.append(f"picture: {self._command('plot', 'best' if has_best else '')} --episode")
             if status == ExitCode.TARGET_MISSED:

@@ -68,6 +68,10 @@ CONTROLLER = "controller"
 # CUT_OFF_FACTOR times the length of the longest recent training episode, whichever is more.
 CUT_OFF_STEPS = 10_000
 CUT_OFF_FACTOR = 10
+# The training return is far higher if it leads by this many standard errors, and by this share of its size.
+GAP_ERRORS = 3.0
+GAP_SHARE = 0.1
+GAP_EPISODES_MIN = 5  # Fewer training episodes don't show how much the returns vary.
 Players = Literal["all", "agents", "controller"]
 _SEED_SALT = 0x6576616C  # makes the seeds of evaluation differ from those of training
 
@@ -130,7 +134,8 @@ class Evaluation:
         scores: One score per node. With several nodes, the score of their average follows as the
             last one. The score of the user's hand-written controller, if any, comes first.
         missing: Messages that explain why some nodes could not be evaluated.
-        warning: The environments' warnings and the number of episodes that were cut off, or "" if there are none.
+        warning: The environments' warnings, the number of episodes that were cut off, and a note if the training
+            return is far higher. It is "" if there are none.
         comparison: The paired comparison of the last score with the controller's score, or None without a controller.
         protocol: The conditions under which an Atari game was played, such as "sticky actions (0.25)", and
             those of training if they differ. It is "" for other environments.
@@ -225,6 +230,7 @@ class PlayedEpisodes:
     cut_off: int = 0
     warnings: set[str] = field(default_factory=set)  # warnings from the environment instances
     env_steps: int = 0  # the env_steps of ``episodes``, and of the running episodes that will count
+    limit: float = math.inf  # the env_steps after which an episode is cut off
 
 
 def _ignore(played: PlayedEpisodes) -> None:
@@ -286,18 +292,20 @@ def evaluate_runs(
         agents = [agents[-1]._replace(name=CONTROLLER, is_controller=True), *(agents if players == "all" else ())]
     scores: list[Score] = []
     metric_filter = MetricFilter()
-    episodes = options.episodes
-    total = episodes * len(agents)
-    longest = max(map(_longest_episode, checkpoints))
+    total = options.episodes * len(agents)
     limit = cut_off_steps(checkpoints)
-    expected_length = longest or config.environment.max_episode_steps or limit
+    env_steps = 0
     cut_off = 0
     warnings: set[str] = set()
     with progress(f"evaluating {config.environment.label}") as advance:
 
         def show_progress(played: PlayedEpisodes) -> None:
-            estimate = min(played.env_steps / expected_length, episodes - 0.1)
-            advance((len(scores) * episodes + max(len(played.episodes), estimate)) / total)
+            # Any episode may last far longer than the earlier ones, so a percentage would be a guess.
+            ended = len(scores) * options.episodes + len(played.episodes)
+            text = f"{ended} of {total} episodes, {env_steps + played.env_steps:,} env_steps"
+            if played.limit < math.inf:
+                text += f", an episode is cut off after {played.limit:,}"
+            advance(text)
             options.watch(played)
 
         for agent in agents:
@@ -309,12 +317,18 @@ def evaluate_runs(
             if not are_seeds:
                 distance = relative_distance(agent.parameters, agents[-1].parameters)
             scores.append(_score(agent.name, played.episodes, distance, metric_filter))
+            env_steps += played.env_steps
             cut_off += played.cut_off
             warnings |= played.warnings
     trained = scores[1:] if has_controller else scores
     comparison = None
     if has_controller and trained:
         comparison = compare([score.outcomes for score in (trained if are_seeds else trained[-1:])], scores[0].outcomes)
+        if options.stochastic:  # ``zpala plot --episode`` repeats only greedy episodes.
+            comparison = replace(comparison, worst_seed=None)
+    is_task_changed = any(name.startswith("environment.args.") for name in overrides)
+    if trained and not (options.stochastic or is_task_changed):
+        warnings.update(_describe_gap(checkpoints, trained if are_seeds else trained[-1:]))
     if are_seeds and len(trained) > 1:
         scores.append(_score_of_seeds(trained))
     game = game_name(config.environment)
@@ -329,6 +343,22 @@ def evaluate_runs(
     greedy = not options.stochastic
     protocol = _describe_protocol(config.environment, manifest)
     return Evaluation(config.environment.id, greedy, tuple(scores), tuple(missing), warning, comparison, protocol)
+
+
+def _describe_gap(checkpoints: Sequence[Checkpoint], scores: Sequence[Score]) -> list[str]:
+    """Returns a warning if the last training episodes have a far higher return than the greedy ones of ``scores``."""
+    training = np.array([episode[0] for saved in checkpoints for episode in _training_episodes(saved)], float)
+    greedy = np.array([outcome[RETURN] for score in scores for outcome in score.outcomes], float)
+    if len(training) < GAP_EPISODES_MIN:
+        return []
+    error = max(training.std(), greedy.std()) * math.sqrt(1 / len(training) + 1 / len(greedy))
+    if training.mean() - greedy.mean() > max(GAP_ERRORS * error, GAP_SHARE * abs(training.mean())):
+        return [
+            f"The return is {format_return(greedy.mean())} with the best actions, but was "
+            f"{format_return(training.mean())} in training, which samples its actions. To sample them in evaluations, "
+            "use zpala eval --stochastic, or --set run.eval_stochastic=true during training."
+        ]
+    return []
 
 
 def _describe_protocol(settings: EnvironmentConfig, manifest: Manifest) -> str:
@@ -353,9 +383,13 @@ def cut_off_steps(checkpoints: Sequence[Checkpoint]) -> int:
     return max(CUT_OFF_STEPS, CUT_OFF_FACTOR * max(map(_longest_episode, checkpoints)))
 
 
+def _training_episodes(checkpoint: Checkpoint) -> Sequence[Sequence[Any]]:
+    """Returns the last training episodes, each of which begins with its return and its length."""
+    return list(checkpoint.state.get("report", {}).get("episodes", ()))
+
+
 def _longest_episode(checkpoint: Checkpoint) -> int:
-    episodes = checkpoint.state.get("report", {}).get("episodes", ())
-    return max((int(length) for _, length, *_ in episodes), default=0)
+    return max((int(length) for _, length, *_ in _training_episodes(checkpoint)), default=0)
 
 
 def _average(name: str, checkpoints: Sequence[Checkpoint]) -> EvaluatedAgent:
@@ -429,6 +463,7 @@ def play(
                     compare_with_training(config, spec, manifest)
                 if has_declared_end(settings, pool):
                     limit = math.inf
+                played.limit = limit
                 # Small networks gain nothing from a second thread, and would wait for it.
                 with torch_threads(threads if len(spec.observation_shape) > 1 else 1):
                     if agent.is_controller:

@@ -109,11 +109,12 @@ class Manifest(BaseModel, frozen=True):
 
     @property
     def evaluation_task(self) -> str:
-        """A checksum of the environment, ``run.eval_args`` and the hand-written controller of a residual policy.
+        """A checksum of the environment, ``run.eval_args``, ``run.eval_stochastic`` and a residual policy's controller.
 
         Two evaluations are comparable if this checksum is equal.
         """
-        args = {name: _comparable(value) for name, value in self.settings.items() if name.startswith("run.eval_args")}
+        names = ("run.eval_args", "run.eval_stochastic")
+        args = {name: _comparable(value) for name, value in self.settings.items() if name.startswith(names)}
         return digest([self.task, self.controller, args])
 
     def checksums(self) -> dict[str, str]:

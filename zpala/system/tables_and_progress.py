@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -9,7 +10,7 @@ from io import StringIO
 from typing import IO, Any
 
 from rich.console import Console
-from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
+from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
 from zpala.system.stdio import own_stderr, own_stdout, print_error
@@ -44,25 +45,29 @@ def render_table(table: Table) -> str:
 
 
 @contextmanager
-def progress(text: str) -> Iterator[Callable[[float], None]]:
+def progress(text: str) -> Iterator[Callable[[float | str], None]]:
     """Shows a progress bar with the label ``text`` on stderr, or without a terminal a line twice a minute.
 
-    It yields a function that takes the fraction of the work that is done.
+    It yields a function that takes the fraction of the work that is done, or a text with counts if that is unknown.
     """
     console = console_for(own_stderr())
     # The bars of several threads would overwrite each other.
     in_main = threading.current_thread() is threading.main_thread()
     hidden = not console.is_terminal or console.is_dumb_terminal or not in_main
-    columns = (TextColumn("{task.description}", markup=False), BarColumn(24), TaskProgressColumn(), TimeElapsedColumn())
+    label, done = (TextColumn(field, markup=False) for field in ("{task.description}", "{task.fields[done]}"))
+    columns = (label, BarColumn(24), done, TimeElapsedColumn())
     bar = Progress(*columns, console=console, transient=True, disable=hidden)
-    task = bar.add_task(text, total=None)
+    task = bar.add_task(text, total=None, done="")
 
-    def advance(fraction: float) -> None:
-        bar.update(task, total=1.0, completed=fraction)
+    def advance(state: float | str) -> None:
+        if isinstance(state, str):
+            bar.update(task, done=state)
+        else:
+            bar.update(task, total=1.0, completed=state, done=f"{math.floor(100 * state)} %")
 
     def print_line(elapsed_s: float) -> None:
-        done = f"{bar.tasks[0].percentage:.0f} %, " if bar.tasks[0].total else ""
-        print_error(f"{text} ({done}{elapsed_s:.0f} s)")
+        details = filter(None, [bar.tasks[0].fields["done"], f"{elapsed_s:.0f} s"])
+        print_error(f"{text} ({', '.join(details)})")
 
     if hidden:
         with reminders(print_line):

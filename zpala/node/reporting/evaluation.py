@@ -472,7 +472,9 @@ class Evaluator:
 
     def _run_process(self, path: Path, players: Players) -> Evaluation:
         """Evaluates the checkpoint ``path`` in a child process, or raises RuntimeError."""
-        options = EvaluationOptions(self._run.eval_episodes, seed=SEED, instances=self._instances, has_worked=True)
+        options = EvaluationOptions(
+            self._run.eval_episodes, self._run.eval_stochastic, SEED, instances=self._instances, has_worked=True
+        )
         if players == "all":  # A second episode shows whether the environment is deterministic.
             options = replace(options, episodes=max(2, options.episodes), seed=VERDICT_SEED)
         self._progress = (0, 0)
@@ -571,10 +573,12 @@ def describe_best(run: Path, settings: RunConfig, command: Callable[[str, str], 
         return [KEEP_CONTROLLER.format(result, len(score["outcomes"]))]
     env_steps = cluster_env_steps_of(best)
     if (verdict := _stored_verdict(run / "nodes", best)) is None:
-        return [f"{result} (mean of {len(score['outcomes'])} episodes; the best model, at {env_steps:,} env_steps)"]
+        episodes = f"{len(score['outcomes'])} episodes{' with sampled actions' if settings.eval_stochastic else ''}"
+        return [f"{result} (mean of {episodes}; the best model, at {env_steps:,} env_steps)"]
     lines = verdict.comparison.describe(BEST_AGENT).splitlines()
     if command is not None:
         args = [shlex.quote(f"--env-arg={name}={value!r}") for name, value in settings.eval_args.items()]
+        args += ["--stochastic"] if settings.eval_stochastic else []
         lines += verdict.comparison.next_steps(lambda name: " ".join([command(name, "best"), *args]))
         if settings.eval_every and env_steps // settings.eval_every >= settings.total_env_steps // settings.eval_every:
             longer = f"{command('launch', '')} --resume --total-env-steps {2 * settings.total_env_steps}"
