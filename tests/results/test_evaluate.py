@@ -530,6 +530,13 @@ def test_a_far_higher_training_return_names_sampled_evaluations(
     assert ("run.eval_stochastic" in evaluation.warning) == ("--stochastic" in evaluation.warning) == warns
 
 
+def test_the_training_return_of_a_curriculum_is_not_compared(tmp_path: Path) -> None:
+    config = configure(f"{__name__}:ten_steps")
+    state = {"report": {"episodes": [[20.0, 10, {}]] * 100}, "run": {"decision": [1, '{"level": 1}']}}
+    save(tmp_path / "run", "n0", config, parameters_of(config, 0), **state)
+    assert not evaluated([tmp_path / "run"], episodes=10).warning
+
+
 def ten_steps(endless: bool = True) -> gymnasium.Env[Any, Any]:
     return TimeLimit(Lengths(endless), 10)
 

@@ -326,8 +326,7 @@ def evaluate_runs(
         comparison = compare([score.outcomes for score in (trained if are_seeds else trained[-1:])], scores[0].outcomes)
         if options.stochastic:  # ``zpala plot --episode`` repeats only greedy episodes.
             comparison = replace(comparison, worst_seed=None)
-    is_task_changed = any(name.startswith("environment.args.") for name in overrides)
-    if trained and not (options.stochastic or is_task_changed):
+    if trained and not options.stochastic and _has_arguments_of_training(checkpoints, overrides):
         warnings.update(_describe_gap(checkpoints, trained if are_seeds else trained[-1:]))
     if are_seeds and len(trained) > 1:
         scores.append(_score_of_seeds(trained))
@@ -343,6 +342,12 @@ def evaluate_runs(
     greedy = not options.stochastic
     protocol = _describe_protocol(config.environment, manifest)
     return Evaluation(config.environment.id, greedy, tuple(scores), tuple(missing), warning, comparison, protocol)
+
+
+def _has_arguments_of_training(checkpoints: Sequence[Checkpoint], overrides: Mapping[str, object]) -> bool:
+    """Returns whether neither ``overrides`` nor a callback during training have changed the environment's arguments."""
+    has_curriculum = any(saved.state.get("run", {}).get("decision", [0])[0] for saved in checkpoints)
+    return not (has_curriculum or any(name.startswith("environment.args.") for name in overrides))
 
 
 def _describe_gap(checkpoints: Sequence[Checkpoint], scores: Sequence[Score]) -> list[str]:
