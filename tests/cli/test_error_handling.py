@@ -54,7 +54,7 @@ WRONG_INPUT = {
     "launch --set network.dueling=true": ["network.dueling: ", "doesn't learn action values", "Set it to false"],
     "launch --algorithm ppo --set network.critic_layer_norm=true": ["network.critic_layer_norm: ", "critics of sac"],
     "launch --network nature_cnn": ["network: nature_cnn needs images", "Use mlp for vectors"],
-    f"launch --env {SPACES}:make_parts --network nips_cnn": ["network: nips_cnn needs images", "has none"],
+    f"launch --env {SPACES}:make_parts --network nips_cnn": ["network: nips_cnn needs images", "8 x 8"],
     f"{SAC} CartPole-v1": ["algorithm.name: sac supports only Box actions with finite bounds", *POLICIES],
     f"{SAC} {SPACES}:make_unbounded": ["algorithm.name: sac", "box 1: -inf to inf"],
     f"{SAC} Pendulum-v1 --set network.lstm_size=8": ["network.lstm_size: ", "can't use an LSTM", "Set it to 0"],

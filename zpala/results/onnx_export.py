@@ -198,7 +198,7 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
     if policy.spec.controller is not None:
         missing += f"\nnot in the file: the controller {settings.controller_label}. "
         missing += f"Run it, and pass its action as {CONTROLLER_ACTION}"
-    if agent.config.run.eval_stochastic:
+    if agent.manifest.settings.get("run.eval_stochastic"):
         missing += "\nnot in the file: the sampling of run.eval_stochastic. "
         missing += "It takes the best action, like zpala eval without --stochastic"
     return (
