@@ -15,7 +15,7 @@ from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.heartbeats import ENV_STEPS_MAX, ProcessTable
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.membership import LocalNodeState, Membership
-from zpala.gossip.messages import AGE_UNKNOWN, ENTRIES_SENT_MAX, NO_EPISODES, NO_STANDING, ProcessEntry
+from zpala.gossip.messages import AGE_UNKNOWN, ENTRIES_SENT_MAX, NO_EPISODES, NO_EXTREMES, NO_STANDING, ProcessEntry
 from zpala.gossip.phases import Phase
 from zpala.gossip.settings import GossipSettings
 
@@ -32,6 +32,7 @@ _entry = st.builds(
     st.just(NO_EPISODES),
     st.just(0),
     st.just(NO_STANDING),
+    st.just(NO_EXTREMES),
 )
 RUNNING, LEAVING, WAITING = Phase.RUNNING, Phase.LEAVING, Phase.WAITING
 

@@ -248,9 +248,10 @@ def test_a_sleeper_copies_the_model_although_it_makes_updates_before_it_has_reco
     cluster.run(45.0)
     cluster.network.partition([0], [1])
     cluster.resume(1)
+    break_node(sleeper, "steps", 0)  # At the end of a schedule, its updates learn nothing.
     before = sleeper.updates
     assert cluster.run(30.0, lambda: sleeper.updates == before + 15)
-    sleeper.vector[:-1] = 2.0  # At the end of a schedule, these updates learn nothing.
+    sleeper.fault = "none"
     cluster.network.heal()
     for _ in range(40):
         cluster.run(0.25)
