@@ -70,7 +70,7 @@ def describe_status(status: int) -> str:
         return "unknown status: code other than zpala ended the process"
     text = f"killed by signal {signal_number} ({signal.Signals(signal_number).name})"
     if signal_number == signal.SIGKILL:
-        return f"{text}; probably out of memory (see dmesg): use fewer nodes or environments"
+        return f"{text}; if dmesg says that memory has run out, use fewer nodes or environments"
     if signal_number in _CRASH_SIGNALS:
         return (
             f"{text}: native code of the environment or a library crashed. With --workers, such a simulator is replaced"

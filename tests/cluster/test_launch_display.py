@@ -7,6 +7,7 @@ import logging
 import re
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -57,6 +58,36 @@ def test_the_line_has_the_sums_and_the_worst() -> None:
     assert "time waiting" not in line
     for part in ("env_steps 200 (20 %)", "SPS 20", "return 21.0", "1/1 peers"):
         assert part in without_n1, "a killed node only keeps its env_steps"
+
+
+@pytest.mark.parametrize("fault", ["frozen", "stopped", "restarting"])
+def test_a_node_that_does_not_train_adds_no_speed(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr("zpala.cluster.launch_display.time", clock)
+    with display(io.StringIO()) as shown:
+        for name in shown.nodes:
+            shown.take_row(name, row(100, 2, 2) | {"charts/cluster_SPS": 30.0})
+        assert "SPS 30" in shown.line()
+        clock.monotonic = lambda: 20.0 if fault == "frozen" else 1.0
+        if fault == "stopped":
+            shown.nodes["n2"].state = DisplayState.STOPPED
+        if fault == "restarting":
+            shown.nodes["n2"].phase = ""
+        for name in ("n0", "n1"):
+            shown.take_row(name, row(100, 1, 1) | {"charts/cluster_SPS": 20.0})
+        assert "SPS 20" in shown.line()
+        assert "0:00:35 left" in shown.line()
+
+
+def test_a_node_whose_rows_are_always_late_keeps_its_speed(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr("zpala.cluster.launch_display.time", clock)
+    with display(io.StringIO()) as shown:
+        shown.take_row("n0", row(100, 2, 2))
+        clock.monotonic = lambda: 60.0
+        shown.take_row("n0", row(200, 2, 2))
+        clock.monotonic = lambda: 125.0
+        assert "SPS 10" in shown.line()
 
 
 def test_verbose_shows_every_column_within_80_characters(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -28,6 +28,8 @@ from zpala.errors import RunDirectoryError
 from zpala.gossip import codec
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import (
+    Absence,
+    AbsenceCause,
     EpisodeMeans,
     PeerStatusEntry,
     ProcessProgress,
@@ -120,6 +122,26 @@ def test_every_problem_has_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPa
             codec._PREFIXES, StatusQuery, codec.MAGIC + bytes([codec.VERSION + 1, codec._PREFIXES[StatusQuery][-1]])
         )
         wait_for_problems(hosts, n0="other version")
+
+
+def test_a_cause_is_shown_once_and_mere_silence_only_for_an_isolated_node() -> None:
+    hosts = parse_hosts("".join(f"n{i} 127.0.0.1:{5670 + i}\n" for i in range(3)), "hosts.txt")
+    absences = (Absence(3, AbsenceCause.NO_OUTGOING, "n3 is closed"), Absence(4, AbsenceCause.SILENT, "n4 is silent"))
+    statuses = [
+        Status(
+            node=f"n{rank}",
+            rank=rank,
+            run_id=b"",
+            config_fingerprint={},
+            reported_state=ReportedState(phase="running"),
+            peers=(),
+            isolation=isolation,
+            absences=absences,
+        )
+        for rank, isolation in enumerate(["", "", "is alone"])
+    ]
+    reports = compared(hosts.hosts, [ObservedNodeStatus(ProcessStage.TRAINING, status=status) for status in statuses])
+    assert [report.advice for report in reports] == ["n3 is closed", "", "it is alone; n3 is closed; n4 is silent"]
 
 
 def test_nodes_that_differ_from_most_others() -> None:

@@ -80,7 +80,7 @@ def test_unknown_keys_are_rejected_by_name_and_accepted_after_the_correction(
     stranger = processes.node(forged, *long, "--name", "n1", "--key", keys[2].path, "--run-dir", "stranger")
     first.wait_for(f"a connection from 127.0.0.1 was rejected: its key {public[2]} is not in hosts.txt")
     stranger.wait_for(
-        f"127.0.0.1:{ports[0]} rejects this node, because its hosts.txt doesn't contain this node's key {public[2]}"
+        f"127.0.0.1:{ports[0]}.*: the peer rejects this node, because .* doesn't contain this node's key {public[2]}"
     )
     assert mechanism(ports[0]) == b"CURVE"
     first.wait_for("a connection to this node was rejected: the peer doesn't use keys")

@@ -38,4 +38,4 @@ def test_two_leaves_begin_without_the_hub_return_to_it_and_outlive_it(processes:
     second.wait_for("averaged with 1/1 peers", after=len(second.lines))
     second.send(signal.SIGTERM)
     assert second.end() == ExitCode.STOPPED
-    assert "lost contact with n0" in second.text
+    assert "[n2] no contact with n0" in second.text

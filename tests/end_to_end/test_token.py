@@ -56,6 +56,7 @@ def test_nodes_with_one_token_grow_refuse_another_and_stop(processes: Processes,
     assert "same token" in stranger.text
     assert not list(folder.glob("stranger/nodes/*/checkpoints/*"))
     first.wait_for("the peer has another token")
+    processes("status", "hosts.txt", cwd=folder, ZPALA_TOKEN=token).wait_for("no contact with .* same token")
 
     second = processes(*node, "--key", file, cwd=folder)
     second.wait_for("averaged with 1/1 peers")

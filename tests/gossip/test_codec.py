@@ -77,6 +77,7 @@ SAMPLES: list[m.Message] = [
         reported_state=REPORTED_STATE,
         peers=(m.PeerStatusEntry(0, "alive", averaged=True),),
         isolation="has not averaged",
+        absences=(m.Absence(2, m.AbsenceCause.SILENT, "no contact with n2"),),
         returns={"charts/cluster_crashed_share": 0.5},
     ),
 ]

@@ -121,7 +121,7 @@ def test_new_lines_come_in_while_the_copies_change_one_after_the_other(order: st
     cluster.run(1.0)
     assert averaged(cluster, 6.0) == everybody(5)
     for rank in new:
-        assert {text.split(" ")[0] for text in texts(cluster, rank) if "does not know this node yet" in text} <= {
+        assert {text.split(" ")[3] for text in texts(cluster, rank) if "does not know this node yet" in text} <= {
             "n0",
             "n1",
             "n2",

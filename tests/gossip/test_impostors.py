@@ -160,7 +160,7 @@ def test_a_node_rejected_for_its_key_before_the_start_stops_with_both_keys() -> 
     (fatal,) = fatals(keyed().on_down(1, REJECT, None, 0.2))
     assert fatal.exit_code == 3
     for part in (
-        "n1 (10.0.0.2:5000) rejected this node",
+        "n1 (10.0.0.2:5000): the peer rejected this node",
         "the key of n0",
         KEYS[0],
         KEYS[1],
@@ -173,5 +173,5 @@ def test_a_running_node_only_says_so() -> None:
     protocol, _ = alone_with_a_session()
     said = [text for number in range(5) for text in warnings(protocol.on_down(1, REJECT, None, 0.6 + number / 10))]
     assert len(said) == 1
-    assert "n1 (10.0.0.2:5000) rejected this node" in said[0]
+    assert "n1 (10.0.0.2:5000): the peer rejected this node" in said[0]
     assert protocol.phase == "running"

@@ -8,7 +8,7 @@ import random
 import networkx
 import pytest
 
-from tests.sim.cluster import VirtualCluster, ring
+from tests.sim.cluster import VirtualCluster, causes, ring
 from tests.sim.missing_nodes import NAMES, contracted_edges, random_topology, simulate, topology_of
 from zpala.gossip.messages import UNNEEDED, Leave
 from zpala.gossip.settings import GossipSettings
@@ -65,7 +65,8 @@ def test_the_end_reaches_the_nodes_behind_a_hub_that_dies_at_that_moment_and_the
     cluster.nodes[3].learner.finish_reason = "target"
     assert cluster.run(20.0, lambda: not cluster.live())
     views = [node.learner.view for node in cluster.nodes[1:] if node.learner.view]
-    assert [(view.finish_reason, view.lost) for view in views] == [("target", (0,))] * 3
+    assert [view.finish_reason for view in views] == ["target"] * 3
+    assert [causes(node) for node in cluster.nodes[1:]] == [{0: "silent"}] * 3
 
 
 def test_a_node_that_alone_has_lost_the_hub_is_the_guest_of_another_until_it_is_back() -> None:
@@ -90,11 +91,11 @@ def test_a_node_with_another_graph_is_bridged_over_and_reported_as_refused() -> 
     cluster.run(7.0)
     assert stranger.fatal is not None
     assert partners(cluster, 0) == {2, 3}
-    assert {rank for node in cluster.live() if node.learner.view for rank in node.learner.view.refused} == {1}
+    assert [causes(cluster.nodes[rank]) for rank in (0, 2)] == [{1: "refused"}] * 2
     cluster.agreements[1] = cluster.agreements[0]
     cluster.restart(1)
     cluster.run(2.0)
-    assert {node.learner.view.refused for node in cluster.live() if node.learner.view} == {()}
+    assert [causes(node) for node in cluster.nodes] == [{}] * 4
 
 
 @pytest.mark.slow
@@ -112,7 +113,7 @@ def test_nodes_that_return_together_find_a_distant_run_that_no_longer_dials_them
 def test_slow_nodes_have_not_lost_each_other_when_the_fast_ones_between_them_have_finished() -> None:
     cluster = VirtualCluster(4, topology=ring(4), periods=[1.0, 40.0, 1.0, 40.0], budget=800)
     assert cluster.run(100.0, lambda: not cluster.live())
-    assert [node.learner.view.lost for node in cluster.nodes if node.learner.view] == [()] * 4
+    assert [causes(node) for node in cluster.nodes] == [{}] * 4
 
 
 @pytest.mark.slow

@@ -257,7 +257,7 @@ def test_a_new_node_that_takes_the_line_of_a_running_one_stops_alone() -> None:
     (reject,) = of_type(make().on_up(b"x", hello(rank=0), 0.2), Reject)
     actions = running.on_down(1, reject, None, 0.6)
     assert not fatals(actions)
-    assert any(isinstance(action, WriteLogLine) and "give every node its own line" in action.text for action in actions)
+    assert any(isinstance(action, WriteLogLine) and "start every node only once" in action.text for action in actions)
     assert fatals(make().on_down(1, reject, None, 0.6))
 
 
@@ -430,7 +430,7 @@ def test_a_node_is_not_called_isolated_while_one_exchange_may_still_succeed(time
     update(protocol, 10, 1.5)
     (warned,) = warned_at(protocol, 1.5, 400)
     assert warned == pytest.approx(max(30.0, 3 * timeout_s), abs=3.0)
-    assert "hears no peer" in protocol.status(402.0).isolation
+    assert "connected to no peer" in protocol.status(402.0).isolation
 
 
 # ---- STOP ------------------------------------------------------------------------------------------------------------

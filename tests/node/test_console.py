@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 
 from zpala.gossip.events import ClusterView
-from zpala.gossip.hosts import parse_hosts
-from zpala.gossip.messages import EndReason
+from zpala.gossip.messages import Absence, AbsenceCause, EndReason
 from zpala.node.reporting.console import Console
 from zpala.node.signals_and_exit import log_error
 from zpala.system.global_state import preserve_global_state
@@ -41,13 +40,14 @@ def test_an_unchanged_line_is_not_repeated(capsys: pytest.CaptureFixture[str]) -
     assert re.findall(r"env_steps (\d)", capsys.readouterr().out) == ["3", "4"]
 
 
-def test_each_absent_peer_is_named_once_with_the_true_reason(capsys: pytest.CaptureFixture[str]) -> None:
-    hosts = parse_hosts("".join(f"n{rank} machine:{5000 + rank}\n" for rank in range(5)), "hosts.txt")
+def test_the_last_lines_give_the_cause_of_each_absent_peer(capsys: pytest.CaptureFixture[str]) -> None:
+    absences = (
+        Absence(1, AbsenceCause.REFUSED, "n1 is refused"),
+        Absence(2, AbsenceCause.SILENT, "n2 is silent"),
+    )
     with Console() as console:
-        console.absent_peers("n0", hosts, ClusterView(unmet=(1, 2), lost=(3, 4), refused=(2, 4)))
-    lines = capsys.readouterr().out.splitlines()
-    names = {line.split()[1]: re.findall(r"n[1-4]", line) for line in lines}
-    assert names == {"never": ["n1"], "lost": ["n3"], "ended": ["n2", "n4"]}
+        console.absent_peers("n0", ClusterView(absences=absences))
+    assert capsys.readouterr().out == "[n0] n1 is refused\n[n0] n2 is silent\n"
 
 
 def test_the_log_file_has_time_level_thread_and_the_traceback(

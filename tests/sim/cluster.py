@@ -318,6 +318,12 @@ class VirtualCluster:
         return sum(node.protocol.metrics()[name] for node in self.nodes)
 
 
+def causes(node: SimulatedNode) -> dict[int, str]:
+    """Returns the cause of each absent peer in the node's last view."""
+    assert node.learner.view is not None
+    return {absence.rank: absence.cause for absence in node.learner.view.absences}
+
+
 def distance(vectors: Iterable[Vector]) -> float:
     """max_i ||x_i - mean|| / ||mean||"""
     stacked = np.array(list(vectors), np.float64)

@@ -201,7 +201,8 @@ class Story:
             if node.fatal is not None:
                 cluster.violation(f"node {node.rank} has failed: {node.fatal.text}")
         for node in nodes:
-            if node.learner.view is not None and {other.rank for other in nodes}.intersection(node.learner.view.lost):
+            absences = node.learner.view.absences if node.learner.view else ()
+            if {other.rank for other in nodes}.intersection(absence.rank for absence in absences):
                 cluster.violation(f"node {node.rank} names a live node as lost")
 
 

@@ -77,6 +77,7 @@ class Network:
         self.coded = 0  # messages that passed the codec, and their bytes without payloads
         self.coded_bytes = 0
         self.cut: set[frozenset[int]] = set()
+        self.firewalled: set[int] = set()  # These ranks can connect to others, but accept no connection.
         self.blocked: dict[tuple[int, int], float] = {}  # (from, to) -> since when
         self.drop: Callable[[int, int, Any], bool] = lambda source, target, message: False  # lost with a reset
         self.corrupt: Callable[[int, int, Any, Vector], Vector] = lambda source, target, message, content: content
@@ -114,7 +115,7 @@ class Network:
         if connection is None or connection.up:
             return
         target = self._nodes[rank]
-        if target.alive and target.started and self._reaches(node.rank, rank):
+        if target.alive and target.started and self._reaches(node.rank, rank) and rank not in self.firewalled:
             fresh = Connection(b"c%d" % next(self._identities), node, target, up=True)
             node.dealers[rank] = fresh
             self._routes[fresh.identity] = fresh

@@ -223,7 +223,7 @@ def test_a_node_without_keys_logs_once_that_others_have_some(
     address = sockets.endpoint("127.0.0.1", pair.ports[0])
     text = (
         "a connection to this node was rejected: the peer uses a token or keys, but there are none here. "
-        "Give every machine the same token and hosts.txt"
+        "Give every machine the same token or keys"
     )
     number = 0
     # The connecting side breaks some handshakes off before the node learns the reason.
@@ -248,15 +248,22 @@ def test_a_wrong_key_in_one_hosts_file_is_logged_on_both_nodes_and_can_be_correc
         keys=keys,
         seen=lambda rank, host: dataclasses.replace(host, key=wrong) if (rank, host.rank) == (0, 1) else host,
     )
-    first, second = (f"127.0.0.1:{port}" for port in pair.ports)
+    first, second = (host.label for host in pair.hosts)
     expected = {
-        f"every handshake with {second} fails. Check that its node runs, and the key on its line of hosts.txt",
-        "a connection to this node was rejected: the peer expects another key. "
-        "Check this node's line in every copy of hosts.txt",
+        f"no contact with {second}: every handshake fails. "
+        "Check that the peer runs, and that it has the key that is listed for it here",
+        "a connection to this node was rejected: the peer expects another key, so it has another list of nodes",
         f"a connection from 127.0.0.1 was rejected: its key {keys[1].public} is not in hosts.txt. "
         "If it belongs to a node, add it to every copy",
-        f"{first} rejects this node, because its hosts.txt doesn't contain this node's key {keys[1].public}",
+        f"no contact with {first}: the peer rejects this node, "
+        f"because its hosts.txt doesn't contain this node's key {keys[1].public}",
     }
     pair.run_until(lambda: expected <= set(caplog.messages))
+
+    def causes() -> set[str]:
+        statuses = [learner.proxy.cached_status() for learner in pair.learners]
+        return {absence.text for cached in statuses if cached for absence in cached.status.absences}
+
+    pair.run_until(lambda: causes() == {text for text in expected if text.startswith("no contact")})
     pair.learners[0].proxy.change_hosts(pair.hosts, load_topology("full", 2))
     pair.more(1)

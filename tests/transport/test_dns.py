@@ -59,5 +59,5 @@ def test_many_names_at_once_with_a_timeout(silent: Callable[[], None], caplog: p
     for _ in range(3):  # names are looked up once
         assert not any(machine.own_addresses(hosts).values())
     silent()
-    advice = "within 2 s. Check the DNS server, or use IP addresses in hosts.txt."
+    advice = "within 2 s. Check the DNS server, or list the nodes by IP address."
     assert caplog.messages == [f"can't resolve node7 {advice}", f"can't resolve n0, n1, n2, n3 and 96 more {advice}"]

@@ -170,7 +170,9 @@ def test_an_unknown_name_is_logged_once_and_looked_up_again(
     maintain_until(links, lambda: caplog.messages)
     links.maintain({}, REDIAL_S)
     assert (
-        len([text for text in caplog.messages if f"no-such-host.invalid:{router[1]}: unknown host name" in text]) == 1
+        len([text for text in caplog.messages if f"no-such-host.invalid:{router[1]}): unknown host name" in text]) == 1
     )
+    assert "unknown host name" in links.failures[0]
     links.hosts = hosts_at(router[1], "localhost")
     maintain_until(links, lambda: router[0].poll(0), 4 * REDIAL_S)
+    assert links.failures == {0: ""}

@@ -130,9 +130,8 @@ class GossipConnection:
         deadline = time.monotonic() + limit_s
         while not self._has_view:
             if time.monotonic() > deadline:
-                raise NetworkError(
-                    f"the run did not start within {limit_s:g} s. The log lines above name the missing peers"
-                )
+                causes = [absence.text for absence in self.view.absences]
+                raise NetworkError("; ".join([f"the run did not start within {limit_s:g} s", *causes]))
             state_bytes = self.view.state_bytes
             self._receive(WAIT_SLICE_S)
             self._apply()

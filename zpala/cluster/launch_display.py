@@ -65,11 +65,11 @@ OTHER_LINES = 6  # number of lines in the live view that are not rows of nodes
 MERGE_S = 1.0  # Equal messages of several nodes are merged if they arrive within this time.
 SEEDS_INTERVAL_S = 10.0  # The files of the other seeds are read this often.
 SEEDS_PRINTED_S = 300.0  # Without a terminal, the table of seeds is printed this often.
+LATE_ROW_S = 5.0  # A row may arrive this much later than usual, or half an interval if that is longer.
 OLD_SPAN = 0.25  # If an episode lasts for this share of the run, its return says little about the final agent.
 BLOCKS = "▁▂▃▄▅▆▇█"
 # The reductions that aggregate the nodes' metrics into the run's metrics.
 _TOTALS: dict[str, Callable[[list[float]], float]] = {
-    "charts/SPS": sum,
     "charts/cluster_return": fmean,  # Each node logs its own estimate of this value.
     "charts/cluster_return_count": max,
     "charts/cluster_crashed_share": fmean,
@@ -101,6 +101,8 @@ class NodeRow:
     row: dict[str, float] = field(default_factory=dict)  # the newest value of each metric
     new_rows: int = 0  # number of metrics rows received in the current log interval
     phase: str = ""  # the ``Phase`` in the last row of its process, or "" before the first
+    row_at: float = math.inf  # the time at which its last row arrived
+    overdue_at: float = math.inf  # If no row arrives until then, its last row says nothing about its speed.
     exit_code: int | None = None
     reason: EndReason | None = None
     is_fetched: bool = True
@@ -114,6 +116,24 @@ class NodeRow:
     @property
     def is_active(self) -> bool:
         return not self.has_ended and self.state is not DisplayState.QUEUED
+
+    @property
+    def silent_s(self) -> float:
+        """The seconds since an active node's last row if the next one is overdue, and otherwise 0."""
+        now = time.monotonic()
+        return now - self.row_at if self.is_active and now > self.overdue_at else 0.0
+
+    @property
+    def is_reporting(self) -> bool:
+        """Whether the node's current process runs, and its last row is recent."""
+        return self.is_active and bool(self.phase) and not self.silent_s
+
+    def expect_next_row(self, interval_s: float) -> None:
+        """Records that a row has arrived. A slow update or file system may delay each row by more than the interval."""
+        now = time.monotonic()
+        interval_s = max(interval_s, now - self.row_at)
+        self.row_at = now
+        self.overdue_at = now + interval_s + max(interval_s / 2, LATE_ROW_S)
 
     def end(self, facts: ProcessStatus | None) -> None:
         """Reads why the node ended from its run.json (``facts``), and replaces its latest SPS with its mean SPS."""
@@ -247,6 +267,7 @@ class RunProgressDisplay:
         if repeated or outdated:
             return
         node.phase = str(row.get("phase", "running"))
+        node.expect_next_row(self._config.run.log_interval_s)
         node.new_rows += 1
         is_complete = all(other.new_rows for other in self.nodes.values() if other.is_active)
         if is_complete or node.new_rows > 1:  # A straggler must not block the display.
@@ -317,7 +338,8 @@ class RunProgressDisplay:
         """Aggregates the nodes' newest metrics for the whole run. Peer counts come from the worst-connected node."""
         nodes = list(self.nodes.values())
         healthy = [node for node in nodes if node.state not in (DisplayState.FAILED, DisplayState.QUEUED)]
-        # A node that has ended early has a stale return and speed.
+        # A node that has ended early or fallen silent has a stale return.
+        healthy = [node for node in healthy if not node.silent_s]
         furthest = max((node.row.get("cluster_env_steps", 0) for node in healthy), default=0)
         current = [
             node for node in healthy if not node.has_ended or node.row.get("cluster_env_steps", 0) >= 0.99 * furthest
@@ -329,6 +351,11 @@ class RunProgressDisplay:
         for key, combine in _TOTALS.items():
             if values := [row[key] for row in rows if key in row]:
                 totals[key] = combine(values)
+        # At the end of the run, the nodes finish one after the other.
+        training = [node for node in nodes if node.is_reporting or node.state is DisplayState.FINISHED]
+        totals.pop("charts/SPS", None)
+        if speeds := [node.row["charts/SPS"] for node in training if "charts/SPS" in node.row]:
+            totals["charts/SPS"] = sum(speeds)
         return totals
 
     def _env_steps(self) -> int:
@@ -347,7 +374,7 @@ class RunProgressDisplay:
     def _time_left(self) -> str:
         """Estimates the time until the run's env_steps budget is spent, or returns "" if it is unknown."""
         left = self._config.run.total_env_steps - self._env_steps()
-        active = [node.row for node in self.nodes.values() if node.is_active]
+        active = [node.row for node in self.nodes.values() if node.is_reporting]
         rate = max((row.get("charts/cluster_SPS", 0) for row in active), default=0)
         if left <= 0 or rate < left / 1e9:
             return ""
@@ -394,6 +421,10 @@ class RunProgressDisplay:
             **summarise(node.row, verbose=self._verbose),
             "state": state_text(node.state, node.queue_reason),
         }
+        if node.is_active and not node.is_reporting:
+            cells["SPS"] = "-"
+        if node.phase and (silent_s := node.silent_s):
+            cells["state"] = state_text(node.state, f"no metrics for {silent_s:.0f} s")
         del cells["training return"]  # It is the same for all nodes, and is shown beside the table.
         return cells
 

@@ -183,13 +183,21 @@ def compared(hosts: Sequence[Host], observed_statuses: Sequence[ObservedNodeStat
     usual = {name: mode(status.config_fingerprint.get(name, "") for status in statuses) for name in names}
     starting = {status.rank for status in statuses if not _is_warm(status)}
     verdicts = {rank: verdict for status in statuses for rank, verdict in status.verdicts}
+    explained: set[int] = set()  # the absent ranks whose cause the advice of an earlier node gives
     reports = []
     for host, observed_status in zip(hosts, observed_statuses, strict=True):
         advice = advice_of(observed_status)
-        if observed_status.status is not None:
-            advice = _other_node(host, observed_status.status) or _misfit(
-                observed_status.status, run_id, usual, starting
-            )
+        if (status := observed_status.status) is not None:
+            isolation = _isolation(status, starting)
+            # The table shows a peer that is only silent, and one node's word on any other cause is enough.
+            absences = [
+                absence
+                for absence in status.absences
+                if isolation or not (absence.cause.is_silence or absence.rank in explained)
+            ]
+            explained.update(absence.rank for absence in absences if not absence.cause.is_silence)
+            clauses = [_misfit(status, run_id, usual) or isolation, *(absence.text for absence in absences)]
+            advice = _other_node(host, status) or "; ".join(filter(None, clauses))
         # The peers still know why a node that no longer answers has left.
         verdict = verdicts.get(host.rank)
         if verdict is not None and not (advice and verdict.is_trusted):
@@ -203,7 +211,7 @@ def _other_node(host: Host, status: Status) -> str:
     # A line without a name may spell the node's address in another way.
     if not host.address or host.name in (status.node, host.host_port):
         return ""
-    return f"the node {status.node} answers on its port; use the hosts.txt of the run"
+    return f"the node {status.node} answers on its port; name the run that this node belongs to"
 
 
 def _is_warm(status: Status) -> bool:
@@ -215,24 +223,26 @@ def _is_warm(status: Status) -> bool:
     return status.reported_state.phase in LEARNING and progress.learns and progress.updates >= WARM_UPDATES
 
 
-def _misfit(status: Status, run_id: bytes, settings: Mapping[str, str], starting: set[int]) -> str:
-    """Returns advice if a node's run id or configuration differs from the majority's, or if it is isolated.
-
-    ``run_id`` and ``settings`` are the majority's. The ranks ``starting`` are too new to have averaged their models.
-    """
+def _misfit(status: Status, run_id: bytes, settings: Mapping[str, str]) -> str:
+    """Returns advice if a node's run id or configuration differs from the majority's ``run_id`` and ``settings``."""
     for name, usual in settings.items():
         if (value := status.config_fingerprint.get(name, "")) != usual:
             return f"its {name} is {value}, that of most nodes {usual}; start it with the same"
     if status.run_id and status.run_id != run_id:
         return f"it belongs to run {status.run_id.hex()}, most nodes to {run_id.hex()}; stop it and repeat its command"
+    return ""
+
+
+def _isolation(status: Status, starting: set[int]) -> str:
+    """Returns a clause if a node averages with no peer. The ranks ``starting`` are too new to have averaged."""
     if status.isolation:  # Only the node knows for how long it has tried, and how long an exchange may take.
         return f"it {status.isolation}"
     peers = remaining_peers(status)
-    if status.rank in starting or all(peer.rank in starting for peer in peers) or any(peer.averaged for peer in peers):
+    if status.rank in starting or all(peer.rank in starting for peer in peers):
         return ""
-    if any(peer.liveness == Liveness.ALIVE for peer in peers):
+    if any(peer.averaged or peer.liveness == Liveness.ALIVE for peer in peers):
         return ""
-    return "it hears no peer; check that it can connect to the addresses in hosts.txt"
+    return "it hears no peer"
 
 
 def as_text(reports: Sequence[NodeReport]) -> str:

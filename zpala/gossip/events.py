@@ -31,6 +31,7 @@ from zpala.gossip.messages import (
     NO_STANDING,
     RETURNS,
     UNDECIDED,
+    Absence,
     BatchRoundStatus,
     DownMessage,
     EnvArgsUpdate,
@@ -115,8 +116,7 @@ class ClusterView:
     congested: bool = False  # whether this node collects transitions faster than any peer can fetch them
     live: int = 0  # the number of other live nodes in this run
     unmet: tuple[int, ...] = ()  # the ranks from which no heartbeat has ever arrived
-    lost: tuple[int, ...] = ()  # the ranks that fell silent before they had finished or left
-    refused: tuple[int, ...] = ()  # the ranks with a configuration mismatch, or in another run
+    absences: tuple[Absence, ...] = ()  # why this node has no contact with some of its peers
     joining: int = 0  # the number of live neighbours that don't learn yet
     lowest_rank: int = 0  # the lowest rank of the run's plausible live nodes; that node evaluates the model
     # The next two counts include drained neighbours, so that the last metrics don't depend on which node leaves first.

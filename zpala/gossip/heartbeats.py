@@ -23,6 +23,7 @@ from collections import Counter, deque
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from zpala.gossip.absences import Absences
 from zpala.gossip.episode_statistics import ClusterEpisodeMeans
 from zpala.gossip.events import ClusterView, RunStepCounts
 from zpala.gossip.exchange import ExchangeCoordinator
@@ -220,24 +221,6 @@ class ProcessTable:
 
     # ---- for this node ---------------------------------------------------------------------------
 
-    def _heard_at(self, rank: int) -> float:
-        return self._processes[rank].heard_at if rank in self._processes else -math.inf
-
-    def unmet(self) -> tuple[int, ...]:
-        """Returns the ranks of the other nodes from which no heartbeat has ever arrived."""
-        node = self._node
-        if node.hosts.is_rendezvous:  # With a rendezvous, nodes may run at different times.
-            return ()
-        return tuple(rank for rank in range(len(node.hosts)) if rank != node.rank and self._heard_at(rank) == -math.inf)
-
-    def refused(self) -> tuple[int, ...]:
-        """Returns the ranks whose handshake failed because of other settings or another run id.
-
-        A rank is left out if it has sent a heartbeat in this run since then.
-        """
-        refusals = sorted(self._node.refused_at.items())
-        return tuple(rank for rank, refused_at in refusals if self._heard_at(rank) <= refused_at)
-
     def episodes(self, now: float) -> ClusterEpisodeMeans:
         """Returns the means over the last episodes of all live nodes that are training or have finished training.
 
@@ -315,12 +298,13 @@ class Heartbeats:
         exchanges: ExchangeCoordinator,
         logs: ExperienceReplicator,
         plausibility: Plausibility,
+        absences: Absences,
     ) -> None:
         self.due_at = math.inf
         self.live_nodes = 1  # the number of live nodes in the last view, including this one
         self._sent_urgent = _Urgent()
         self.announced: tuple[object, ...] = ()  # the ``LocalNodeState.announcement`` of the last heartbeat
-        self._trained_until = -math.inf  # the time of the last heartbeat before the end of the run
+        self._absences = absences
         self._logs = logs
         self._plausibility = plausibility
         self._node = node
@@ -336,7 +320,7 @@ class Heartbeats:
         self.due_at = now + (min(NEAR_END_S, heartbeat_s) if near_end else heartbeat_s)
         self.announced = node.announcement
         if not node.finish_reason:
-            self._trained_until = now
+            self._absences.trained_until = now
         self._logs.on_heartbeat(bool(self._detector.others(now)))
         reported_state = node.reported_state()
         entries = known.entries(now)
@@ -394,9 +378,8 @@ class Heartbeats:
         view = ClusterView(
             **self._sent_urgent._asdict(),
             live=len(live),
-            unmet=known.unmet(),
-            lost=self._detector.lost(self._trained_until),
-            refused=known.refused(),
+            unmet=self._absences.unmet(),
+            absences=self._absences.current(now),
             lowest_rank=known.first_rank(live),
             averaged=len(averaged),
             other_env_steps=known.total - node.progress.env_steps,

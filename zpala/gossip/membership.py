@@ -65,6 +65,7 @@ class PeerProcessState:
     reported_state: m.ReportedState = field(default_factory=lambda: m.ReportedState(phase=Phase.WAITING))
     run_id: bytes = b""  # It is empty while the peer waits for a run.
     heard_at: float = 0.0
+    one_way_since: float = math.inf  # Since then, only one of the two connections is known to work.
     progress_at: float = 0.0  # the time at which the peer last reported a new update or phase
     progress_at_update: int = 0  # the number of this node's updates at that time
     update_period_s: float = 0.0  # a running mean; 0.0 until it is known
@@ -317,8 +318,6 @@ class LocalNodeState:
     shares_steps: bool = False  # whether the nodes share their transitions; see ``experience_replication``
     rounds: dict[int, m.BatchRoundEntry] = field(default_factory=dict)  # the latest round status of each rank
     unknown_until: float = -math.inf  # Until then, this node starts no run, because a peer's hosts.txt lacks it.
-    # The time of each rank's last configuration mismatch or conflict of run ids.
-    refused_at: dict[int, float] = field(default_factory=dict)
     # The missing ranks that this node must dial before it starts a run without them.
     sought: set[int] = field(default_factory=set)
     counters: Counter[str] = field(default_factory=Counter)

@@ -54,6 +54,8 @@ METRICS_MAX = 15  # The largest number of metrics that targets can use.
 TEXT_MAX_BYTES = 256
 WORD_MAX = 32  # The longest ``Word``, in characters.
 ARGUMENTS_MAX_BYTES = 1024
+ABSENCES_MAX = 8  # The largest number of absent peers that a node describes.
+ABSENCE_MAX_BYTES = 768  # A text may quote two values of a setting.
 UNNEEDED = "unneeded"  # The reason of a LEAVE that ends only the connection; see ``overlay_repair``.
 
 
@@ -509,6 +511,30 @@ class PeerStatusEntry(NamedTuple):
     averaged: bool  # whether the two nodes have had a recent exchange
 
 
+class AbsenceCause(StrEnum):
+    """Why a node has no contact with a peer."""
+
+    NO_ANSWER = "no answer"  # Nothing has ever arrived from the peer.
+    SILENT = "silent"  # The peer has fallen silent before it had finished or left.
+    LINK_FAILED = "link failed"  # The peer's name is unknown, or ZeroMQ's handshake fails, as with another token.
+    REFUSED = "refused"  # One of the two nodes has rejected the other's HELLO.
+    NO_OUTGOING = "no outgoing"  # Only the peer's connection to the node works.
+    NO_INCOMING = "no incoming"  # Only the node's connection to the peer works.
+
+    @property
+    def is_silence(self) -> bool:
+        """Whether the node knows only that it doesn't hear the peer."""
+        return self in (AbsenceCause.NO_ANSWER, AbsenceCause.SILENT)
+
+
+class Absence(NamedTuple):
+    """The last known cause for which a node has no contact with the peer ``rank``; see ``absences``."""
+
+    rank: Rank
+    cause: AbsenceCause
+    text: Annotated[str, Field(max_length=ABSENCE_MAX_BYTES), AfterValidator(_check_printable)]  # It names the peer.
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
     """A node's settings, progress and first 64 peers, for ``zpala status`` and ``zpala stop``."""
@@ -520,6 +546,7 @@ class Status:
     reported_state: ReportedState
     peers: Annotated[tuple[PeerStatusEntry, ...], Field(max_length=ENTRIES_SENT_MAX)]
     isolation: Text = ""  # While no exchange succeeds, the node's warning about that, without the leading "this node".
+    absences: Annotated[tuple[Absence, ...], Field(max_length=ABSENCES_MAX)] = ()
     returns: dict[Word, Finite] = field(default_factory=dict)  # the node's last logged returns, by metric name
     verdicts: Annotated[
         tuple[tuple[Rank, Verdict], ...], Field(max_length=ENTRIES_SENT_MAX)

@@ -22,6 +22,7 @@ from collections import Counter
 from dataclasses import replace
 
 from zpala.gossip import messages as m
+from zpala.gossip.absences import Absences
 from zpala.gossip.codec import clip
 from zpala.gossip.events import (
     Action,
@@ -56,6 +57,7 @@ from zpala.gossip.transition_store import TransitionStore
 # After a peer has rejected this node's key, this node doesn't start a run for this long. The time exceeds the
 # longest back-off between two connection attempts.
 DENIED_S = 75.0
+_RUNNING_PEER = (m.AbsenceCause.REFUSED, m.AbsenceCause.NO_OUTGOING, m.AbsenceCause.NO_INCOMING)
 
 
 class Protocol:
@@ -110,21 +112,24 @@ class Protocol:
         self._pool = BufferPool(memory.buffers)
         self._shadow = ShadowParameters(self._pool)
         detector = self._detector = FailureDetector(node.members, node.settings)
+        absences = self._absences = Absences(node, detector)
         self._meter = ModelMeter(memory.schema)
         self._plausibility = Plausibility(node, detector, history, shares_schedule=cluster.shares_schedule)
         self._exchanges = ExchangeCoordinator(node, memory.schema, self._pool, self._shadow)
         known = self._known = ProcessTable(node, detector, goal.budget, history.resumed)
         self._joiner = Joiner(node, memory.state_parts, memory.extra_bytes_max)
         self._donor = Donor(node, memory.state_parts, known)
-        self._startup = Startup(node, known, self._joiner, self._donor, identity.run_id, history, cluster.start_limit_s)
-        self._sessions = SessionHandshakes(node, cluster, self._exchanges, self._startup)
+        self._startup = Startup(
+            node, known, self._joiner, self._donor, absences, identity.run_id, history, cluster.start_limit_s
+        )
+        self._sessions = SessionHandshakes(node, cluster, self._exchanges, self._startup, absences)
         self._overlay_repair = OverlayRepair(
             node, cluster.topology, detector, self._sessions, self._exchanges, self._joiner
         )
         pacing = ExchangeQuota() if cluster.paced_by_updates else OfferRateLimit(node.settings.max_share)
         self._partners = PartnerSelector(node, self._exchanges, self._startup, self._plausibility, pacing)
         self._logs = ExperienceReplicator(node, cluster.store or TransitionStore(1, 1))
-        self._heartbeats = Heartbeats(node, known, self._exchanges, self._logs, self._plausibility)
+        self._heartbeats = Heartbeats(node, known, self._exchanges, self._logs, self._plausibility, absences)
         self._shutdown = Shutdown(node, known, self._exchanges, self._heartbeats, self._shadow, goal)
 
     @property
@@ -172,6 +177,7 @@ class Protocol:
             reported_state=replace(node.reported_state(), progress=node.progress._replace(env_steps=env_steps)),
             peers=tuple(peers[: m.ENTRIES_SENT_MAX]),
             isolation=self._isolation,
+            absences=self._absences.current(now),
             returns=self._returns,
             verdicts=tuple(self._plausibility.verdicts.items())[: m.ENTRIES_SENT_MAX],
         )
@@ -269,15 +275,19 @@ class Protocol:
         """Marks silent peers as suspected or dead, checks whether the run has ended, and sends heartbeats."""
         node = self._node
         for member in self._detector.update_liveness(now):
+            # A refused peer runs, and so does one behind a firewall. The log already has the cause of their silence.
+            is_explained = self._absences.has_cause(member.rank, *_RUNNING_PEER)
             if member.liveness is Liveness.DEAD:
                 self._counters["dead"] += 1
-                text = f"{node.name(member)} is dead: nothing heard for {node.settings.dead_s:g} s"
-                node.out.log("warning", text)
+                if not is_explained:
+                    text = f"{node.name(member)} is dead: nothing heard for {node.settings.dead_s:g} s"
+                    node.out.log("warning", text)
                 self._sessions.redial(member, now)
                 self._exchanges.on_disconnected(member, now)
             else:
                 self._counters["suspects"] += 1
-                node.out.log("info", f"{node.name(member)} is silent")
+                if not is_explained:
+                    node.out.log("info", f"{node.name(member)} is silent")
                 self._exchanges.on_peer_silent(member, now)
         if node.committed:
             self._plausibility.judge(now)
@@ -304,12 +314,13 @@ class Protocol:
         was_isolated = bool(self._isolation)
         self._isolation = self._describe_isolation() if isolated else ""
         if isolated and not was_isolated:
-            node.out.log("warning", f"this node {self._isolation}")
+            causes = [absence.text for absence in self._absences.current(now)]
+            node.out.log("warning", "; ".join([f"this node {self._isolation}", *causes]))
 
     def _describe_isolation(self) -> str:
         node = self._node
-        if not any(member.live for member in node.members):
-            finding = "it hears no peer; check that it can connect to the addresses in hosts.txt"
+        if not self.has_peer:
+            finding = "it is connected to no peer"
         elif self._exchanges.has_timed_out:
             finding = (
                 f"exchanges time out, because nothing arrives for {node.settings.exchange_timeout_s:g} s; "
@@ -337,6 +348,7 @@ class Protocol:
             return self._advance(now)
         if isinstance(message, m.Hello):
             if (member := self._sessions.on_hello(link, message, key, now)) is not None:
+                self._absences.on_message(member, now, is_request=True)
                 self._record_message(member, now)
                 self._record_progress(member, message, now)
         elif isinstance(message, m.StatusQuery):
@@ -348,6 +360,7 @@ class Protocol:
             and member.session_in == message.session
             and self._sessions.speaks_for(key, member.rank)
         ):
+            self._absences.on_message(member, now, is_request=True)
             self._record_message(member, now)
             self._on_request(member, message, now)
         else:
@@ -362,9 +375,9 @@ class Protocol:
         if sender is None:
             reason = "hosts.txt doesn't contain the sender's key"
         elif stop.node != node.host.name:
-            reason = f"this is {node.host.name}, not {stop.node}; use the hosts.txt of its run"
+            reason = f"this is {node.host.name}, not {stop.node}; name the run that this node belongs to"
         elif stop.run and node.run_id and stop.run != node.run_id:
-            reason = "it is in another run now; name that run, or its hosts.txt"
+            reason = "it is in another run now; name that run"
         elif not self._stoppable:
             reason = "it is part of another program; end that on its machine"
         if reason:
@@ -417,6 +430,7 @@ class Protocol:
             return self._advance(now)
         if isinstance(message, m.Welcome):
             if self._sessions.on_welcome(member, message, now):
+                self._absences.on_message(member, now, is_request=False)
                 self._record_message(member, now)
                 # A WELCOME without a run id is outdated if the peer is known to be in a run: a
                 # newer HEARTBEAT has overtaken it on the other connection.
@@ -461,7 +475,9 @@ class Protocol:
 
     def _record_message(self, member: Member, now: float) -> None:
         before = self._detector.record_message(member, now)
-        if before is Liveness.UNKNOWN or before is Liveness.DEAD:
+        # A peer that can't connect to this node is declared dead again and again, and answers every new HELLO.
+        is_one_way = self._absences.has_cause(member.rank, m.AbsenceCause.NO_INCOMING)
+        if before in (Liveness.UNKNOWN, Liveness.DEAD) and not is_one_way:
             self._met_at = now
             self._node.out.log("info", f"{self._node.name(member)} connected")
 
@@ -505,6 +521,17 @@ class Protocol:
     def on_cost(self, seconds: float, now: float) -> list[Action]:
         """Records the CPU time of the proxy thread's last turn. ``gossip.max_share`` limits that of exchanges."""
         self._partners.cost(seconds, now)
+        return []
+
+    def on_link_failed(self, rank: int, evidence: str, now: float) -> list[Action]:
+        """Records why the proxy can't connect to the peer ``rank``, or with "" that this failure is over.
+
+        The proxy logs the failure itself.
+        """
+        if not evidence:
+            self._absences.forget(rank)
+        elif not self._node.hosts.is_rendezvous:  # With a rendezvous, such failures are normal.
+            self._absences.record(rank, m.AbsenceCause.LINK_FAILED, evidence, now)
         return []
 
     def on_denied(self, now: float) -> list[Action]:

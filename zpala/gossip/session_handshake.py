@@ -18,12 +18,13 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from zpala.errors import ExitCode
+from zpala.gossip.absences import Absences
 from zpala.gossip.codec import clip
 from zpala.gossip.events import Connect, Disconnect, SendReply, SendRequest
 from zpala.gossip.exchange import ExchangeCoordinator
 from zpala.gossip.hosts import HostList, agreed_node_count
 from zpala.gossip.membership import Liveness, LocalNodeState, Member
-from zpala.gossip.messages import WORD_MAX, Hello, Reject, Welcome
+from zpala.gossip.messages import WORD_MAX, AbsenceCause, Hello, Reject, Welcome
 from zpala.gossip.phases import ACTIVE
 from zpala.gossip.protocol_arguments import ClusterSpec
 from zpala.gossip.settings import HELLO_S
@@ -42,14 +43,19 @@ WARNINGS_MAX = 16
 HOSTS = "hosts"  # The field of the configuration fingerprint that contains ``HostList.agreed``.
 # The field of the configuration fingerprint that contains the topology's digest, which depends on the number of nodes.
 GRAPH = "topology graph"
-REFUSALS = ("config_mismatch", "other_run")  # These rejections show that the peer is alive, but incompatible.
+_SAME_LIST = "give all machines the same list of nodes"
 
 
 class SessionHandshakes:
     """Connects this node to its peers by a handshake that checks keys, settings and the run id."""
 
     def __init__(
-        self, node: LocalNodeState, cluster: ClusterSpec, exchanges: ExchangeCoordinator, startup: Startup
+        self,
+        node: LocalNodeState,
+        cluster: ClusterSpec,
+        exchanges: ExchangeCoordinator,
+        startup: Startup,
+        absences: Absences,
     ) -> None:
         self.config_fingerprint = dict(cluster.config_fingerprint)
         self._node = node
@@ -59,6 +65,7 @@ class SessionHandshakes:
         self._versions = cluster.versions
         self._exchanges = exchanges
         self._startup = startup
+        self._absences = absences
         self._session = node.rng.getrandbits(62)
         self._welcomed_by: set[int] = set()  # The ranks that have given this process a session.
         self._incarnation_raised = False
@@ -178,10 +185,8 @@ class SessionHandshakes:
         if reject is not None:
             self._counters["rejects_sent"] += 1
             node.out.append(SendReply(link, replace(reject, version=node.reported_state().version)))
-            if reject.code in REFUSALS:
-                node.refused_at[hello.rank] = now
             if reject.code == "config_mismatch":
-                self._report_disagreement(hello.rank, reject.field, reject.mine, reject.yours)
+                self._report_disagreement(hello.rank, reject.field, reject.mine, reject.yours, now)
                 # The peer may have been accepted before, when one of the two lists was shorter.
                 if (member := self._members.by_link(link)) and member.rank == hello.rank:
                     self._members.unbind(member)
@@ -296,7 +301,7 @@ class SessionHandshakes:
             return None
         mine = self._node.run_id.hex()
         theirs = hello.run_id.hex()
-        text = f"rejected {self._label(hello.rank)}: it belongs to another run ({theirs}) than this node ({mine})"
+        text = self._record_other_run(hello.rank, theirs, AbsenceCause.NO_OUTGOING, now)
         self._warn_once(hello.rank, "another run", text)
         has_peer = self._members.has_connected_peer()
         return _difference("other_run", "run", mine, theirs, fatal=has_peer)
@@ -316,6 +321,7 @@ class SessionHandshakes:
             self._counters["renewed"] += 1
             self._node.out.log("info", f"{self._node.name(member)} has restarted")
             self._exchanges.on_disconnected(member, now)
+        self._absences.forget(member.rank)
         self._members.reset_process(member, incarnation, now)
 
     # ---- answers to HELLO ------------------------------------------------------------------------
@@ -323,10 +329,8 @@ class SessionHandshakes:
     def on_welcome(self, member: Member, welcome: Welcome, now: float) -> bool:
         """Stores the session id from a peer's WELCOME; returns False if it is from another rank or an older process."""
         if welcome.rank != member.rank:
-            text = (
-                f"{self._label(member.rank)} answers as rank {welcome.rank} ({welcome.node}); use "
-                "the same hosts.txt on all machines"
-            )
+            evidence = f"the node at that address answers as rank {welcome.rank} ({welcome.node}); {_SAME_LIST}"
+            text = self._record_refusal(member.rank, evidence, now)
             self._warn_once(member.rank, "rank", text)
             member.hello_at = now + HELLO_S
             return False
@@ -352,32 +356,29 @@ class SessionHandshakes:
             self._send_hello(member, now)
             return
         member.hello_at = now + HELLO_S
-        if reject.code in REFUSALS:
-            node.refused_at[rank] = now
         if reject.code == "stale_incarnation":
             self._on_newer_process_known(member, reject.known_incarnation, now)
         elif reject.code == "duplicate":
-            text = f"{peer} is already running with this node's line of hosts.txt; give every node its own line"
+            evidence = f"the node at that address also runs as {node.host.name}; start every node only once"
+            text = self._record_refusal(rank, evidence, now)
             self._fail_or_warn(rank, reject.code, text, ExitCode.DUPLICATE)
         elif reject.code == "unknown_line" and not reject.fatal:
             self._on_not_listed(rank, reject, now)
         elif reject.code == "config_mismatch":
-            self._report_disagreement(rank, reject.field, reject.yours, reject.mine)
+            self._report_disagreement(rank, reject.field, reject.yours, reject.mine, now)
         elif reject.code == "other_run":
             if not self._startup.yields_to_run(reject.mine, now) and node.committed:
-                self._on_other_run(rank, reject)
+                self._on_other_run(rank, reject, now)
         elif reject.code == "self":
-            text = (
-                f"{peer}, line {node.hosts[rank].source_line} of hosts.txt, has the address of "
-                f"this node, line {node.host.source_line}; give every node its own address"
-            )
+            evidence = f"that address leads to this node, {node.host.label}; give every node its own address"
+            text = self._record_refusal(rank, evidence, now)
             self._fail_or_warn(rank, reject.code, text, ExitCode.NETWORK)
         else:
-            text = (
-                f"{peer} rejected this node: in its hosts.txt the {reject.field} of "
-                f"{node.host.name} is {reject.mine}, here it is {reject.yours}; use the same "
-                "hosts.txt on all machines"
+            evidence = (
+                f"the peer rejected this node: there the {reject.field} of {node.host.name} is {reject.mine}, "
+                f"here it is {reject.yours}; {_SAME_LIST}"
             )
+            text = self._record_refusal(rank, evidence, now)
             self._fail_or_warn(rank, reject.code, text, ExitCode.NETWORK)
 
     def _on_newer_process_known(self, member: Member, known: int, now: float) -> None:
@@ -397,9 +398,7 @@ class SessionHandshakes:
             )
             self._warn_once(member.rank, "incarnation", text)
         elif member.rank in self._welcomed_by or self._incarnation_raised or (self._welcomed_by and node.committed):
-            text = (
-                f"another process runs as line {node.host.source_line} of hosts.txt and started later: this one stops"
-            )
+            text = f"another process runs as {node.host.name} and started later: this one stops"
             node.fail(ExitCode.DUPLICATE, text)
         else:
             self._incarnation_raised = True
@@ -409,15 +408,13 @@ class SessionHandshakes:
                     other.session_out = 0
                     self._send_hello(other, now, at_once=True)
 
-    def _report_disagreement(self, rank: int, field: str, mine: str, theirs: str) -> None:
+    def _report_disagreement(self, rank: int, field: str, mine: str, theirs: str, now: float) -> None:
         if field.endswith(".py") or field == GRAPH:
             advice = "copy the same version of the file to both"
         else:
             advice = "start both with the same settings; to change those of a run, stop all its nodes first"
-        text = (
-            f"{self._label(rank)}, line {self._node.hosts[rank].source_line} of hosts.txt, and "
-            f'this node do not agree on "{field}": here it is {mine}, there {theirs}; {advice}'
-        )
+        evidence = f'the peer and this node do not agree on "{field}": here it is {mine}, there {theirs}; {advice}'
+        text = self._record_refusal(rank, evidence, now)
         self._fail_or_warn(rank, f"configuration {field}", text, ExitCode.USAGE)
 
     def _on_not_listed(self, rank: int, reject: Reject, now: float) -> None:
@@ -426,30 +423,42 @@ class SessionHandshakes:
         count = agreed_node_count(reject.mine)
         if not 0 < count <= node.rank or reject.mine != node.hosts.agreed(count):
             mine = node.hosts.agreed(count) if 0 < count <= len(node.hosts) else reject.yours
-            self._report_disagreement(rank, HOSTS, mine, reject.mine)
+            self._report_disagreement(rank, HOSTS, mine, reject.mine, now)
             return
         node.unknown_until = max(node.unknown_until, now + UNKNOWN_HELLOS * HELLO_S)
         waits = "" if node.committed else "; waiting for that"
-        text = (
-            f"{self._label(rank)} does not know this node yet: its hosts.txt has {count} "
+        evidence = (
+            f"the peer does not know this node yet: its hosts.txt has {count} "
             f"nodes; append line {node.host.source_line} there, too{waits}"
         )
-        self._warn_once(rank, "unknown_line", text)
+        self._warn_once(rank, "unknown_line", self._record_refusal(rank, evidence, now))
 
-    def _on_other_run(self, rank: int, reject: Reject) -> None:
+    def _on_other_run(self, rank: int, reject: Reject, now: float) -> None:
         """Handles a peer's rejection for being in another run, by stopping this node or by warning.
 
         This node stops if it has no connected peer, and the other run has several nodes or a higher model version.
         """
-        text = (
-            f"{self._label(rank)} belongs to another run ({reject.mine}) than this node "
-            f"({reject.yours}); stop the old run, or use other ports for the new one"
-        )
+        text = self._record_other_run(rank, reject.mine, AbsenceCause.NO_INCOMING, now)
         is_weaker = reject.fatal or self._node.reported_state().version < reject.version
         if is_weaker and not self._members.has_connected_peer():
             self._node.fail(ExitCode.NETWORK, text)
         else:
             self._warn_once(rank, "another run", text)
+
+    def _record_other_run(self, rank: int, run: str, one_way: AbsenceCause, now: float) -> str:
+        """Records that the peer is in the other ``run``, and returns the text for the user.
+
+        If the connection in the other direction is known to fail (``one_way``), that remains the cause.
+        """
+        fact = f"belongs to another run ({run}) than this node ({self._node.run_id.hex()})"
+        absence = self._absences.recorded(rank)
+        if absence is not None and absence.cause is one_way:
+            return f"{absence.text}. The peer now {fact}"
+        advice = "stop the nodes of one run. Then start them again to join the other, or give them other ports"
+        return self._record_refusal(rank, f"the peer {fact}; {advice}", now)
+
+    def _record_refusal(self, rank: int, evidence: str, now: float) -> str:
+        return self._absences.record(rank, AbsenceCause.REFUSED, evidence, now)
 
     def _label(self, rank: int) -> str:
         return self._node.hosts[rank].label

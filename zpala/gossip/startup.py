@@ -19,11 +19,12 @@ from collections import Counter
 from collections.abc import Sequence
 
 from zpala.errors import ExitCode
+from zpala.gossip.absences import Absences
 from zpala.gossip.events import StartTraining
 from zpala.gossip.heartbeats import ProcessTable
 from zpala.gossip.hosts import Host, labels_of
 from zpala.gossip.membership import LocalNodeState, Member
-from zpala.gossip.messages import ProcessEntry, TrainingStateData, VerdictState
+from zpala.gossip.messages import ABSENCES_MAX, ProcessEntry, TrainingStateData, VerdictState
 from zpala.gossip.phases import ACTIVE, COPYING, LEARNING, Phase, PhaseTrigger
 from zpala.gossip.protocol_arguments import PriorTraining
 from zpala.gossip.state_transfer import Donor, Joiner
@@ -66,6 +67,7 @@ class Startup:
         known: ProcessTable,
         joiner: Joiner,
         donor: Donor,
+        absences: Absences,
         new_run_id: bytes,
         history: PriorTraining,
         start_limit_s: float,
@@ -75,6 +77,7 @@ class Startup:
         self._known = known
         self._joiner = joiner
         self._donor = donor
+        self._absences = absences
         # The run gets this id if this node starts it.
         self._own_run_id = new_run_id if history.resumed is None else history.resumed.run_id
         self._history = history
@@ -151,6 +154,7 @@ class Startup:
                 return
             is_unexpected = self._settings.wait_for == "all" and not node.hosts.is_rendezvous
             without = f" without {labels_of(missing)}" if missing else ""
+            without += self._causes_of(missing)
             node.out.log(
                 "warning" if missing and is_unexpected else "info", f"starting run {self._own_run_id.hex()}{without}"
             )
@@ -165,8 +169,14 @@ class Startup:
             node.fail(
                 ExitCode.NETWORK,
                 f"found neither a run nor the first node, {node.hosts[0].label}, within {limit_s:g} s, and "
-                "gossip.require_first_node forbids a start without it. Unless the run has ended, read that node's log.",
+                f"gossip.require_first_node forbids a start without it{self._causes_of([node.hosts[0]])}. "
+                "Unless the run has ended, read that node's log.",
             )
+
+    def _causes_of(self, missing: Sequence[Host]) -> str:
+        """Returns a clause for each of the first ``missing`` nodes whose cause is known, to append to a sentence."""
+        absences = [absence for host in missing if (absence := self._absences.recorded(host.rank))]
+        return "".join(f"; {absence.text}" for absence in absences[:ABSENCES_MAX])
 
     def _finish_reason_of(self, run_id: bytes) -> str:
         """Returns why the run has ended according to any peer, even one that has left, or "" if none has said so."""
@@ -186,8 +196,9 @@ class Startup:
         if now >= node.since + self._settings.start_timeout_s:
             node.fail(
                 ExitCode.NETWORK,
-                f"the other nodes of run {self._lost_run_id.hex()} stopped or died before this node had copied their "
-                f"model, and did not come back within {self._settings.start_timeout_s:g} s. This node has not trained. "
+                f"this node lost the other nodes of run {self._lost_run_id.hex()} before it had copied their "
+                f"model, and they did not come back within {self._settings.start_timeout_s:g} s"
+                f"{self._causes_of(self._expected())}. This node has not trained. "
                 "Resume the other nodes, and then start this one again.",
             )
 
@@ -232,7 +243,7 @@ class Startup:
             self._joiner.reset()
             return  # The faulty neighbours will be repaired, or will leave and get substitutes.
         if not self._finish_reason_of(node.run_id):
-            node.out.log("warning", "all other nodes of the run have left: waiting again")
+            node.out.log("warning", "no other node of the run is connected any more: waiting again")
         has_just_begun = self._saw_start and self._known.total <= RESTART_SHARE_MAX * self._known.budget
         self._may_replace_lost_run = has_just_begun or node.run_id == self._own_run_id
         self._lost_run_id = node.run_id
@@ -252,7 +263,7 @@ class Startup:
         donor_names = [node.name(member) for member in self._donors()[:MISSING_SHOWN]]
         names = ", ".join(donor_names) or "other nodes"
         fact = f"run {node.run_id.hex()}, in which this node has trained before, is still running on {names}"
-        advice = "For a new run, stop all nodes (zpala stop HOSTS.txt), and start them with --resume never"
+        advice = "For a new run, stop all nodes with zpala stop, and start them with --resume never"
         if self._history.starts_anew:
             node.fail(
                 ExitCode.NETWORK,

@@ -578,7 +578,7 @@ class Node:
         self._console.summary(self._name, reason, saver.last, shutdown.exit_code, meets=self._hosts.is_rendezvous)
         if self._callbacks.started:
             self._console.verdicts(self._name, self._connection.protocol.hosts, self._connection.view)
-            self._console.absent_peers(self._name, self._connection.protocol.hosts, self._connection.view)
+            self._console.absent_peers(self._name, self._connection.view)
 
     def _call_back(self, call: Callable[..., None], *arguments: object) -> None:
         """Runs the user's callbacks at the end of training, unless training never started.

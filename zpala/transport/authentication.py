@@ -96,14 +96,14 @@ def explain_failure(value: int, own_key: Credential | None) -> str:
     if value == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC:
         if isinstance(own_key, Token):
             return f"the peer has another token than the one in {own_key.source}. Give every machine the same token"
-        return "the peer expects another key. Check this node's line in every copy of hosts.txt"
+        return "the peer expects another key, so it has another list of nodes"
     if value != zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
         return "the peer does not speak this protocol"
     if isinstance(own_key, Token):
         return f"the peer has no token, but there is one in {own_key.source} here. Give every machine the same token"
     if own_key is not None:
-        return "the peer doesn't use keys. Check its copy of hosts.txt"
-    return "the peer uses a token or keys, but there are none here. Give every machine the same token and hosts.txt"
+        return "the peer doesn't use keys, so it has another list of nodes"
+    return "the peer uses a token or keys, but there are none here. Give every machine the same token or keys"
 
 
 def advice_on_hangups(own_key: Credential | None) -> str:
@@ -111,5 +111,5 @@ def advice_on_hangups(own_key: Credential | None) -> str:
     if isinstance(own_key, Token):
         return f"that it has the same token as {own_key.source} here"
     if own_key is not None:
-        return "the key on its line of hosts.txt"
+        return "that it has the key that is listed for it here"
     return "whether it has a token, because there is none here"

@@ -51,7 +51,7 @@ def look_up_all(hosts: Iterable[str], limit_s: float = LIMIT_S) -> dict[str, tup
     wait(futures.values(), limit_s)
     if silent := [host for host, future in futures.items() if not future.done()]:
         _log.warning(
-            "can't resolve %s within %g s. Check the DNS server, or use IP addresses in hosts.txt.",
+            "can't resolve %s within %g s. Check the DNS server, or list the nodes by IP address.",
             list_names(silent, 4),
             limit_s,
         )

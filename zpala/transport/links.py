@@ -19,6 +19,7 @@ from typing import Final
 
 import zmq
 
+from zpala.gossip.absences import no_contact
 from zpala.gossip.hosts import Host, HostList
 from zpala.transport import sockets
 from zpala.transport.authentication import HandshakeFailures, advice_on_hangups, explain_failure
@@ -30,6 +31,7 @@ REDIAL_S: Final = 5.0
 REDIAL_MAX_S: Final = 60.0
 # A warning follows this many failed handshakes in a row. A peer that is starting causes fewer.
 FAILED_HANDSHAKES_MAX: Final = 5
+REFUSALS: Final = 2  # A node that ends breaks off one handshake; one with another token or key breaks off all.
 
 
 @dataclass(slots=True)
@@ -43,6 +45,7 @@ class _Link:
     failing_since: float | None = None  # None while sending works
     redial_after_s: float = REDIAL_S
     failed_handshakes: int = 0  # in a row
+    is_unresolved: bool = False  # whether the last DNS lookup has failed
 
 
 def _addresses_of(host: Host) -> Future[tuple[str, ...]]:
@@ -56,7 +59,8 @@ def _addresses_of(host: Host) -> Future[tuple[str, ...]]:
 class OutgoingLinks:
     """Opens a node's outgoing connections to its peers, sends on them, and replaces failed ones.
 
-    The attribute ``hosts`` may be replaced at any time. Times are seconds of a monotonic clock.
+    The attribute ``hosts`` may be replaced at any time. Times are seconds of a monotonic clock. ``failures`` has the
+    evidence of the last failure to connect to each rank, or "" if that is over, until the caller removes it.
     """
 
     def __init__(
@@ -70,6 +74,7 @@ class OutgoingLinks:
         rejections: HandshakeFailures,
     ) -> None:
         self.hosts = hosts
+        self.failures: dict[int, str] = {}
         self._context = context
         self._poller = poller
         self._payload_bytes = payload_bytes
@@ -149,8 +154,12 @@ class OutgoingLinks:
         lookup = link.lookup
         link.lookup = None
         host = self.hosts[rank]
-        if (error := lookup.exception()) is not None:
-            self._rejections.log(f"can't connect to {host.host_port}: unknown host name ({error}); retrying")
+        error = lookup.exception()
+        if link.is_unresolved and error is None:
+            self.failures[rank] = ""
+        link.is_unresolved = error is not None
+        if error is not None:
+            self._report(host, f"unknown host name ({error}); retrying")
             return
         for address in lookup.result():
             endpoint = sockets.endpoint(address, host.port)
@@ -186,22 +195,25 @@ class OutgoingLinks:
 
     def _note_failure(self, link: _Link, host: Host, event: int, value: int) -> None:
         """Counts a failed handshake with the peer ``host``, and logs the reason if it is known."""
-        peer = host.host_port
         self._rejections.handshakes_failed += 1
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and isinstance(self._own_key, SecretKey):
             key = self._own_key.public
-            self._rejections.log(
-                f"{peer} rejects this node, because its hosts.txt doesn't contain this node's key {key}"
+            self._report(
+                host, f"the peer rejects this node, because its hosts.txt doesn't contain this node's key {key}"
             )
         elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-            explanation = explain_failure(value, self._own_key)
             self._rejections.failing_peers[host.rank] = host
-            self._rejections.log(f"connection to {peer} failed: {explanation}")
+            self._report(host, explain_failure(value, self._own_key))
         elif value != errno.EAGAIN:
             # EAGAIN is a timeout, which is normal: a starting node listens before it answers.
             link.failed_handshakes += 1
             self._rejections.failing_peers[host.rank] = host
-            if link.failed_handshakes == FAILED_HANDSHAKES_MAX:
+            if link.failed_handshakes >= REFUSALS:
                 # A port forwarder without a node behind it hangs up like a node with another key.
-                advice = f"Check that its node runs, and {advice_on_hangups(self._own_key)}"
-                self._rejections.log(f"every handshake with {peer} fails. {advice}")
+                evidence = f"every handshake fails. Check that the peer runs, and {advice_on_hangups(self._own_key)}"
+                self._report(host, evidence, warns=link.failed_handshakes >= FAILED_HANDSHAKES_MAX)
+
+    def _report(self, host: Host, evidence: str, *, warns: bool = True) -> None:
+        self.failures[host.rank] = evidence
+        if warns:
+            self._rejections.log(no_contact(host.label, evidence))

@@ -202,6 +202,8 @@ class Proxy:
             self.rejections.note_incoming(self._router, self._claim.key)
         if self._links.maintain(ready, time.monotonic()):
             self._perform(protocol.on_denied(time.monotonic()))
+        while self._links.failures:
+            self._perform(protocol.on_link_failed(*self._links.failures.popitem(), time.monotonic()))
         if self._router.socket in ready:
             self._read_router()
         for rank, dealer in self._links.dealers():

@@ -20,13 +20,13 @@ from zpala.gossip.phases import Phase
 from zpala.transport import dns, sockets
 from zpala.transport.authentication import advice_on_hangups, explain_failure
 from zpala.transport.keys import SecretKey
+from zpala.transport.links import REFUSALS
 from zpala.transport.token import Credential
 
 THREADS = 32
 PROBE_S = 0.2  # time without a connection before the port is probed
 CONNECT_S = 2.0
 ANSWER_S = 3.0
-REFUSALS = 2  # A node that ends breaks off one handshake; one with another token or key breaks off all.
 ZMTP_SIGNATURE = b"\xff"  # ZeroMQ sends this byte first on every connection that it accepts.
 NOT_RUNNING_ADVICE = "read the node's log.txt if it has ended, or start it"
 
@@ -81,7 +81,7 @@ def ask_node(
     ``stop`` is the id of the run that the node must belong to, or empty for any run.
     """
     if host.key is not None and key is None:
-        advice = "no secret key of a line in hosts.txt; give --key, or run this on a node's machine"
+        advice = "this machine has no secret key of a node; give --key, or run this on a node's machine"
         return StatusReply(problem=NoReplyReason.NO_KEY, advice=advice)
     if not (addresses := _addresses_of(host)):
         return _unresolved(host)
@@ -105,7 +105,7 @@ def _most_informative(failures: Sequence[StatusReply]) -> StatusReply:
 
 
 def _unresolved(host: Host) -> StatusReply:
-    advice = f"this machine can't resolve {host.address}; check hosts.txt and the DNS server"
+    advice = f"this machine can't resolve {host.address}; check the name and the DNS server"
     return StatusReply(problem=NoReplyReason.UNKNOWN_NAME, advice=advice)
 
 
@@ -209,7 +209,7 @@ def _probe(host: Host, address: str, wait_s: float, *, lingers: bool = False) ->
     if first_byte in (None, ZMTP_SIGNATURE):
         return None
     if first_byte:
-        advice = f"the program on port {host.port} doesn't speak ZeroMQ; check the port in hosts.txt"
+        advice = f"the program on port {host.port} doesn't speak ZeroMQ, so it is no node"
         return StatusReply(problem=NoReplyReason.OTHER_PROGRAM, advice=advice)
     evidence = f"port {host.port} hangs up without an answer, as a port forwarder does if it reaches no node"
     return StatusReply(problem=NoReplyReason.PORT_CLOSED, advice=f"{evidence}; {NOT_RUNNING_ADVICE}")

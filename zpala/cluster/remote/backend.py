@@ -270,7 +270,7 @@ class SshBackend:
         if failures := self.call(list[str], "reach", hosts_text=self._lines(), ranks=peers):
             raise ConfigError(
                 f"it can't connect to {printable(', '.join(failures))}. Open the port in the "
-                "firewalls, and write addresses into hosts.txt that all machines can reach.",
+                "firewalls, and give the nodes addresses that all machines can reach.",
                 ExitCode.NETWORK,
             )
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from zpala.errors import ExitCode
 from zpala.gossip.events import ClusterView
-from zpala.gossip.hosts import HostList, labels_of
+from zpala.gossip.hosts import HostList
 from zpala.gossip.messages import FINISH_REASONS, EndReason
 from zpala.gossip.plausibility import describe
 from zpala.runs.log_file import FORMATTER, LogFileHandler
@@ -98,19 +98,10 @@ class Console:
         for rank, verdict in view.verdicts:
             self._print(f"[{node}] {describe(hosts[rank].name, verdict)}")
 
-    def absent_peers(self, node: str, hosts: HostList, view: ClusterView) -> None:
-        """Lists the peers that were refused, lost or never reached, because they may have trained separately."""
-        refused = set(view.refused)
-        lost = set(view.lost) - refused
-        unmet = set(view.unmet) - refused
-        ranks_by_text = {
-            "ended without {}: the settings or runs differ, as a warning above says": refused,
-            "lost contact with {}: a node that still ran there has trained apart from this one": lost,
-            "never reached {}: a node that ran there has trained apart from this one": unmet,
-        }
-        for text, ranks in ranks_by_text.items():
-            if absent := [host for host in hosts if host.rank in ranks]:
-                self._print(f"[{node}] {text.format(labels_of(absent))}")
+    def absent_peers(self, node: str, view: ClusterView) -> None:
+        """Lists the peers with which the node had no contact at its end, each with the last known cause."""
+        for absence in view.absences:
+            self._print(f"[{node}] {absence.text}")
 
     def _print(self, text: str) -> None:
         """Prints ``text`` to stdout, and ignores a closed or broken stream."""
