@@ -60,7 +60,7 @@ def test_the_line_has_the_sums_and_the_worst() -> None:
         assert part in without_n1, "a killed node only keeps its env_steps"
 
 
-@pytest.mark.parametrize("fault", ["frozen", "stopped", "restarting"])
+@pytest.mark.parametrize("fault", ["frozen", "absent", "stopped", "restarting"])
 def test_a_node_that_does_not_train_adds_no_speed(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = SimpleNamespace(monotonic=lambda: 0.0)
     monkeypatch.setattr("zpala.cluster.launch_display.time", clock)
@@ -73,8 +73,9 @@ def test_a_node_that_does_not_train_adds_no_speed(fault: str, monkeypatch: pytes
             shown.nodes["n2"].state = DisplayState.STOPPED
         if fault == "restarting":
             shown.nodes["n2"].phase = ""
+        absent = "2" if fault == "absent" else ""
         for name in ("n0", "n1"):
-            shown.take_row(name, row(100, 1, 1) | {"charts/cluster_SPS": 20.0})
+            shown.take_row(name, row(100, 1, 1) | {"charts/cluster_SPS": 20.0, "gossip/absent": absent})
         assert "SPS 20" in shown.line()
         assert "0:00:35 left" in shown.line()
 

@@ -115,7 +115,8 @@ def test_every_problem_has_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     with training(
         *[lambda i=i: zpala.Gossip(nn.Linear(2, 2), peers=hosts, name=f"n{i}", wait_for=2) for i in range(2)]
     ):
-        wait_for_problems(hosts, n0="", n1="", n2="port closed", n3="unknown name")
+        no_contact = "no contact with n3 (no-such-host.invalid"
+        wait_for_problems(hosts, n0=no_contact, n1="", n2="port closed", n3="unknown name")
         text = as_text(look(hosts, None))
         assert f"n2 (127.0.0.1:{ports[2]}): port closed: no program listens on port {ports[2]}" in text
         monkeypatch.setitem(

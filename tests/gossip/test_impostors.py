@@ -164,7 +164,7 @@ def test_a_node_rejected_for_its_key_before_the_start_stops_with_both_keys() -> 
         "the key of n0",
         KEYS[0],
         KEYS[1],
-        "same hosts.txt on all machines",
+        "the same list of nodes",
     ):
         assert part in fatal.text
 

@@ -267,6 +267,11 @@ class RunProgressDisplay:
         if repeated or outdated:
             return
         node.phase = str(row.get("phase", "running"))
+        absent = str(row.get("gossip/absent", "")).split(", ")
+        for rank, other in enumerate(self.nodes.values()):
+            # A node that only its peers can't reach still sends rows.
+            if str(rank) in absent and other.row_at <= node.row_at < math.inf:
+                other.overdue_at = -math.inf
         node.expect_next_row(self._config.run.log_interval_s)
         node.new_rows += 1
         is_complete = all(other.new_rows for other in self.nodes.values() if other.is_active)
