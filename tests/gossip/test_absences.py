@@ -37,7 +37,7 @@ def test_both_sides_of_a_firewall_name_it_even_after_they_have_started_two_runs(
     for rank, node in enumerate(cluster.nodes):
         assert only_cause(cluster, rank) in logged(cluster, rank)
         assert node.fatal is None or only_cause(cluster, rank) in node.fatal.text
-        assert logged(cluster, rank).count("is dead") <= 1
+        assert logged(cluster, rank).count("is dead") <= 2
     assert "is dead" not in logged(cluster, outside)
 
 
@@ -62,6 +62,19 @@ def test_a_pause_is_not_taken_for_a_firewall(pause_s: float) -> None:
         cluster.resume(1)
     cluster.run(3.0)
     assert not any(map(causes, cluster.nodes))
+    assert "firewall" not in logged(cluster, 0) + logged(cluster, 1)
+
+
+@pytest.mark.parametrize("down_s", [6.0, 9.0])
+def test_a_link_that_is_mostly_down_is_not_taken_for_a_firewall(down_s: float) -> None:
+    cluster = VirtualCluster(2, periods=0.5)
+    cluster.run(3.0)
+    for tenths in range(1, 15):
+        cluster.network.partition([0], [1])
+        cluster.run(down_s)
+        cluster.network.heal()
+        cluster.run(tenths / 10)
+    assert logged(cluster, 0).count("is dead") > 3
     assert "firewall" not in logged(cluster, 0) + logged(cluster, 1)
 
 

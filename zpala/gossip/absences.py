@@ -11,6 +11,7 @@ directions work again, or when a new process of the peer is accepted.
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 from zpala.gossip.codec import clip
 from zpala.gossip.failure_detector import FailureDetector
@@ -21,6 +22,14 @@ from zpala.gossip.phases import ENDED, EXITING
 _NO_ANSWER = "the peer has never answered; check that it runs, and that this machine can connect to that address"
 
 
+class _OneWayStreak(NamedTuple):
+    """The first and last time of a peer's regular messages over one connection, while the other showed no life."""
+
+    is_request: bool
+    first_at: float
+    last_at: float
+
+
 class Absences:
     """Records the last known cause for which this node has no contact with each peer."""
 
@@ -29,6 +38,7 @@ class Absences:
         self._node = node
         self._detector = detector
         self._recorded: dict[int, tuple[Absence, float]] = {}  # each rank's cause, and when it was last observed
+        self._streaks: dict[int, _OneWayStreak] = {}
 
     def record(self, rank: int, cause: AbsenceCause, evidence: str, now: float) -> str:
         """Makes ``cause`` the last known cause of the peer ``rank``, and returns its text."""
@@ -38,6 +48,7 @@ class Absences:
 
     def forget(self, rank: int) -> None:
         self._recorded.pop(rank, None)
+        self._streaks.pop(rank, None)
 
     def recorded(self, rank: int) -> Absence | None:
         """Returns the peer's recorded cause, unless a distant peer's heartbeat has been relayed since."""
@@ -55,16 +66,19 @@ class Absences:
     def on_message(self, member: Member, now: float, *, is_request: bool) -> None:
         """Detects a peer with which only one of the two connections works, as behind a firewall.
 
-        Call it for a peer's requests and WELCOMEs, before the failure detector records them.
+        Call it for a peer's requests and WELCOMEs.
         """
         node = self._node
-        dead_s = node.settings.dead_s
         if is_request and member.session_out:
-            member.one_way_since = math.inf
             self.forget(member.rank)
-        elif member.one_way_since == math.inf or now - member.heard_at > 2 * dead_s:
-            member.one_way_since = now  # A long silence says nothing about one direction.
-        elif now - member.one_way_since > dead_s and self.recorded(member.rank) is None:
+            return
+        # Heartbeats are frequent, but a WELCOME comes only after each redial. Sparse messages suggest a bad link.
+        gap_max_s = node.settings.suspect_s + (0.0 if is_request else node.settings.dead_s)
+        streak = self._streaks.get(member.rank)
+        if streak is None or streak.is_request != is_request or now - streak.last_at > gap_max_s:
+            streak = _OneWayStreak(is_request, now, now)
+        self._streaks[member.rank] = streak._replace(last_at=now)
+        if now - streak.first_at > 2 * node.settings.dead_s and self.recorded(member.rank) is None:
             if is_request:
                 cause = AbsenceCause.NO_OUTGOING
                 evidence = (

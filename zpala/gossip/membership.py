@@ -65,7 +65,6 @@ class PeerProcessState:
     reported_state: m.ReportedState = field(default_factory=lambda: m.ReportedState(phase=Phase.WAITING))
     run_id: bytes = b""  # It is empty while the peer waits for a run.
     heard_at: float = 0.0
-    one_way_since: float = math.inf  # Since then, only one of the two connections is known to work.
     progress_at: float = 0.0  # the time at which the peer last reported a new update or phase
     progress_at_update: int = 0  # the number of this node's updates at that time
     update_period_s: float = 0.0  # a running mean; 0.0 until it is known
