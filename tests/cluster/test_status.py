@@ -28,6 +28,8 @@ from zpala.errors import RunDirectoryError
 from zpala.gossip import codec
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import (
+    Absence,
+    AbsenceCause,
     EpisodeMeans,
     PeerStatusEntry,
     ProcessProgress,
@@ -113,13 +115,34 @@ def test_every_problem_has_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     with training(
         *[lambda i=i: zpala.Gossip(nn.Linear(2, 2), peers=hosts, name=f"n{i}", wait_for=2) for i in range(2)]
     ):
-        wait_for_problems(hosts, n0="", n1="", n2="port closed", n3="unknown name")
+        no_contact = "no contact with n3 (no-such-host.invalid"
+        wait_for_problems(hosts, n0=no_contact, n1="", n2="port closed", n3="unknown name")
         text = as_text(look(hosts, None))
         assert f"n2 (127.0.0.1:{ports[2]}): port closed: no program listens on port {ports[2]}" in text
         monkeypatch.setitem(
             codec._PREFIXES, StatusQuery, codec.MAGIC + bytes([codec.VERSION + 1, codec._PREFIXES[StatusQuery][-1]])
         )
         wait_for_problems(hosts, n0="other version")
+
+
+def test_a_cause_is_shown_once_and_mere_silence_only_for_an_isolated_node() -> None:
+    hosts = parse_hosts("".join(f"n{i} 127.0.0.1:{5670 + i}\n" for i in range(3)), "hosts.txt")
+    absences = (Absence(3, AbsenceCause.NO_OUTGOING, "n3 is closed"), Absence(4, AbsenceCause.SILENT, "n4 is silent"))
+    statuses = [
+        Status(
+            node=f"n{rank}",
+            rank=rank,
+            run_id=b"",
+            config_fingerprint={},
+            reported_state=ReportedState(phase="running"),
+            peers=(),
+            isolation=isolation,
+            absences=absences,
+        )
+        for rank, isolation in enumerate(["", "", "is alone"])
+    ]
+    reports = compared(hosts.hosts, [ObservedNodeStatus(ProcessStage.TRAINING, status=status) for status in statuses])
+    assert [report.advice for report in reports] == ["n3 is closed", "", "it is alone; n3 is closed; n4 is silent"]
 
 
 def test_nodes_that_differ_from_most_others() -> None:

@@ -319,8 +319,6 @@ class LocalNodeState:
     shares_steps: bool = False  # whether the nodes share their transitions; see ``experience_replication``
     rounds: dict[int, m.BatchRoundEntry] = field(default_factory=dict)  # the latest round status of each rank
     unknown_until: float = -math.inf  # Until then, this node starts no run, because a peer's hosts.txt lacks it.
-    # The time of each rank's last configuration mismatch or conflict of run ids.
-    refused_at: dict[int, float] = field(default_factory=dict)
     # The missing ranks that this node must dial before it starts a run without them.
     sought: set[int] = field(default_factory=set)
     counters: Counter[str] = field(default_factory=Counter)
