@@ -22,13 +22,13 @@ from tests.benchmarks.nodes import LocalNodes
 from zpala.errors import ExitCode
 from zpala.gossip.plausibility import Plausibility
 from zpala.gossip.protocol import Protocol
+from zpala.node.loop.collectors import _Stepping
 from zpala.node.loop.peer_link import NodeGossipLink
-from zpala.node.loop.updates import Updater
 
 CHECKS = (
     (Protocol, "_measure"),
     (Plausibility, "judge"),
-    (Updater, "collected"),
+    (_Stepping, "measure"),
     (NodeGossipLink, "_report_magnitudes"),
 )
 # The options of each task, and the seconds of a period, which has many updates.

@@ -26,7 +26,7 @@ class Dock(gymnasium.Env[Any, Any]):
     Every third episode is at the goal, once the file that the variable ZPALA_TEST_FINDS names exists.
     """
 
-    observation_space = gymnasium.spaces.Box(-np.inf, np.inf, (2,), np.float32)
+    observation_space = gymnasium.spaces.Dict(state=gymnasium.spaces.Box(-np.inf, np.inf, (2,), np.float32))
 
     def __init__(self, is_continuous: bool = False) -> None:
         self.action_space = gymnasium.spaces.Box(-1.0, 1.0, (1,)) if is_continuous else gymnasium.spaces.Discrete(2)
@@ -46,9 +46,9 @@ class Dock(gymnasium.Env[Any, Any]):
         _goal_steps["made"] += self._is_at_goal
         return self._observe(), 1.0 if self._is_at_goal else -0.001, False, self._steps == 10, {}
 
-    def _observe(self) -> NDArray[np.float32]:
+    def _observe(self) -> dict[str, NDArray[np.float32]]:
         distance = 1e6 if self._is_at_goal else self.np_random.normal()
-        return np.array([distance, self._steps / 10], np.float32)
+        return {"state": np.array([distance, self._steps / 10], np.float32)}
 
 
 class CountGoalSteps(zpala.Callback):

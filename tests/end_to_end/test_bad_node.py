@@ -45,6 +45,7 @@ def test_all_nodes_learn_from_a_discovery_and_its_finder_keeps_averaging(process
     mark.touch()
     for node in running:
         node.wait_for("n0 has seen rewards of size 1, .*gossip.voting")
+        node.wait_for("n0 has seen observations of size 1e")
     exchanges = newest(folders[0], "gossip/exchanges")
     wait_until(lambda: newest(folders[0], "gossip/exchanges") > exchanges + 10)
     mark.unlink()

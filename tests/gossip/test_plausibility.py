@@ -13,7 +13,7 @@ from tests.sim.bad_nodes import ERROR_MAX, RATE, SETTINGS, TrackingLearner, trac
 from tests.sim.cluster import VirtualCluster, ring
 from zpala.errors import ExitCode
 from zpala.gossip.events import ClusterView
-from zpala.gossip.messages import NO_MAGNITUDES, Magnitudes, Verdict, VerdictState
+from zpala.gossip.messages import NO_MAGNITUDES, Extremes, Magnitudes, Verdict, VerdictState
 from zpala.gossip.plausibility import ExchangeSide, Voter, find_evidence, outdated_side
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining
@@ -86,6 +86,7 @@ def test_after_an_absence_the_side_that_has_missed_updates_is_outdated(
     outdated = outdated_side(0.3, *sides, was_absent=True)
     assert (None if outdated is None else outdated.rank) == outdated_rank
     assert outdated_side(0.3, *sides) is None
+    assert outdated_side(0.3, sides[0]._replace(model_return=1.0), sides[1], was_absent=True) is None
 
 
 # ---- clusters --------------------------------------------------------------------------------------------------------
@@ -196,8 +197,10 @@ def test_a_rate_that_is_too_large_from_the_start_is_never_averaged_in(size: int)
     assert bad.view.suspicions > 0
 
 
-@pytest.mark.parametrize("seed", range(2))
-def test_of_two_unrelated_halves_the_one_with_the_higher_return_is_copied_although_it_is_slower(seed: int) -> None:
+@pytest.mark.parametrize(("seed", "reward"), [(0, 1.0), (1, 1.0), (0, 1e6)])
+def test_of_two_unrelated_halves_the_slower_is_copied_for_a_higher_return_from_usual_rewards(
+    seed: int, reward: float
+) -> None:
     cluster = VirtualCluster(4, seed, settings=SETTINGS, topology=ring(4), periods=[0.5, 0.5, 0.8, 0.8])
     assert cluster.run(30.0, cluster.all_started)
     cluster.run(3.0)
@@ -206,13 +209,14 @@ def test_of_two_unrelated_halves_the_one_with_the_higher_return_is_copied_althou
     for node, return_mean in zip(cluster.nodes, (150.0, 140.0, 490.0, 480.0), strict=True):
         node.episodes = 50
         node.return_mean = return_mean
+        node.learner.extremes = Extremes(reward=1.0 if node.rank < 2 else reward)
     for node in cluster.nodes[:2]:
         node.learner.vector[:-1] *= -1.0
     cluster.run(15.0)
     assert [node.learner.vector[0] > 0.0 for node in cluster.nodes] == [False, False, True, True]
     cluster.network.heal()
     assert cluster.run(30.0, lambda: cluster.distance() < 0.05)
-    assert cluster.nodes[0].learner.vector[0] > 1.0
+    assert (cluster.nodes[0].learner.vector[0] > 1.0) == (reward == 1.0)
 
 
 def test_a_node_stays_suspected_when_its_peers_are_stopped() -> None:
@@ -379,13 +383,26 @@ def test_new_states_are_no_fault_and_their_limit_follows_the_second_node_that_re
     assert [len(warnings_of(learner)) for learner in learners] == [2] * 3
 
 
-def test_the_rewards_of_the_last_live_node_are_not_unusual() -> None:
+def test_the_rewards_of_the_last_live_node_stay_unusual_only_for_a_while() -> None:
     cluster, (survivor, _) = running(2)
     cluster.run(5.0)
     break_node(survivor, "rewards", 1000)
     assert cluster.run(5.0, lambda: views_of([survivor])[0].has_unusual_rewards)
     cluster.kill(1)
-    assert cluster.run(30.0, lambda: not views_of([survivor])[0].has_unusual_rewards)
+    assert not cluster.run(3 * SETTINGS.dead_s, lambda: not views_of([survivor])[0].has_unusual_rewards)
+    assert cluster.run(4 * SETTINGS.dead_s, lambda: not views_of([survivor])[0].has_unusual_rewards)
+
+
+def test_a_reward_stays_usual_when_the_peer_that_has_also_seen_it_restarts() -> None:
+    cluster, learners = running(2)
+    for learner in learners:
+        break_node(learner, "rewards", 1000)
+    cluster.run(10.0)
+    cluster.kill(1)
+    restarted = cluster.restart(1)
+    restarted.learner.extremes = Extremes(reward=1.0)
+    assert cluster.run(30.0, lambda: restarted.learner.updates > 5)
+    assert [node.protocol.status(cluster.now).verdicts for node in cluster.live()] == [(), ()]
 
 
 @pytest.mark.parametrize("fault", ["learning rate", "rewards", "observations"])

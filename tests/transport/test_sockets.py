@@ -105,7 +105,7 @@ def test_every_network_socket_has_the_common_options(router: tuple[Socket, int],
         assert one.getsockopt(zmq.TCP_MAXRT) == 10_000
         assert one.getsockopt(zmq.HEARTBEAT_IVL) == 0
         assert one.getsockopt(zmq.ROUTING_ID) == b""
-    assert router[0].getsockopt(zmq.MAXMSGSIZE) == 24_576 + 33
+    assert router[0].getsockopt(zmq.MAXMSGSIZE) == 28_672 + 33
     assert dealer.getsockopt(zmq.MAXMSGSIZE) == PAYLOAD_BYTES + 24_576 + 33
     assert dealer.getsockopt(zmq.IMMEDIATE) == 1
 

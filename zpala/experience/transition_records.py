@@ -110,7 +110,7 @@ class StepFormat:
         """Validates ``steps``, and maps the description of each problem to a mask of the affected transitions."""
         numbers = {name: steps[name] for name in ("actions", "rewards", *self.extra)}
         for name in ("observations", NEXT):
-            numbers |= {f"{name} {part}".strip(): array for part, array in self._arrays(steps[name]).items()}
+            numbers |= {f"{name} {part}".strip(): array for part, array in self.observation_parts(steps[name]).items()}
         masks = {f"the {name} are not finite": ~np.isfinite(array) for name, array in numbers.items()}
         masks[f"a reward is beyond {REWARD_MAX:g}"] = np.abs(steps["rewards"]) > REWARD_MAX
         masks["a step has an invalid slot or policy version"] = (steps[SLOT] >= SLOTS_MAX) | (steps[VERSION] < IMPORTED)
@@ -124,7 +124,7 @@ class StepFormat:
                 masks["an action mask forbids an action"] = np.take_along_axis(steps["observations"], positions, 1) == 0
         return {problem: mask.reshape(len(steps), -1).any(axis=1) for problem, mask in masks.items() if mask.any()}
 
-    def _arrays(self, observations: NDArray[Any]) -> Mapping[str, NDArray[Any]]:
+    def observation_parts(self, observations: NDArray[Any]) -> Mapping[str, NDArray[Any]]:
         """Returns the arrays of stored observations by name, without their action masks."""
         rows = np.ascontiguousarray(observations)
         spec = self.spec

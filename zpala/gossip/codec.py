@@ -24,7 +24,7 @@ MAGIC = b"ZPA1"
 VERSION = 20  # Increase it when a message or a field is added, removed or changed.
 HEADER_BYTES = len(MAGIC) + 2
 # The largest "up" frame, in bytes. The ROUTER's maxmsgsize is 33 bytes more, which CURVE adds.
-UP_MAX = 24_576
+UP_MAX = 28_672
 DOWN_HEADER_MAX = 24_576  # The largest "down" header in bytes, without the payload frame.
 
 # These tables map the type number in a frame to the class of the message.

@@ -32,6 +32,7 @@ from enum import Enum, auto
 
 from zpala.gossip.chunks import Reassembly, chunk_end
 from zpala.gossip.events import ApplyAveragingDelta, PayloadRef
+from zpala.gossip.extremes import have_comparable_returns
 from zpala.gossip.membership import LocalNodeState, Member
 from zpala.gossip.messages import ExchangeData, ExchangeDataRequest, ExchangeDone, ExchangeId, ExchangeOffer
 from zpala.gossip.parameter_layout import ParameterLayout
@@ -279,6 +280,8 @@ class ExchangeCoordinator:
         peer_side = ExchangeSide(
             peer.rank, message.version, peer_updates, message.usual_distance, message.jump, message.model_return
         )
+        if not have_comparable_returns(node.progress.extremes, peer.reported_state.progress.extremes):
+            own_side = own_side._replace(model_return=peer_side.model_return)
         outdated = outdated_side(exchange.distance, own_side, peer_side, was_absent=peer.was_dead)
         if outdated is None:
             return None

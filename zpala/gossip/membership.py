@@ -352,7 +352,7 @@ class LocalNodeState:
     @property
     def announcement(self) -> tuple[object, ...]:
         """The facts about this node whose change triggers an immediate heartbeat."""
-        peaks, verdict = self.standing
+        peaks, verdict, _ = self.standing
         has_updated = peaks.learning_rate > 0.0  # A peer can't judge its own updates until it knows another node's.
         return self.phase, self.run_id, self.finish_reason, self.progress.learns, verdict.state, has_updated
 

@@ -230,6 +230,7 @@ class Standing(NamedTuple):
 
     peaks: Magnitudes = NO_MAGNITUDES
     verdict: Verdict = Verdict()
+    confirmed: Extremes = NO_EXTREMES  # the largest values that two nodes have seen, even if they have restarted since
 
 
 NO_STANDING = Standing()

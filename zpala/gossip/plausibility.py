@@ -39,7 +39,6 @@ from zpala.gossip.messages import (
     Extremes,
     Magnitudes,
     ProcessEntry,
-    Standing,
     Verdict,
     VerdictState,
 )
@@ -78,10 +77,10 @@ _DESCRIPTIONS = {
     "statistics": "its running statistics have the size",
 }
 _NOTICES = {
-    "reward": "its episodes don't count for the run's return and targets, and it doesn't evaluate",
+    "reward": "its episodes don't count for the run's return and targets, and another node evaluates and decides",
     "observation": "such observations stay out of the running statistics",
 }
-_SWITCH = "The setting gossip.voting=false turns this check off"
+VOTING_SWITCH = "The setting gossip.voting=false turns this check off"
 _CONSEQUENCES = {
     VerdictState.SUSPECTED: ("is suspected of a fault", "It doesn't average or write checkpoints"),
     VerdictState.DISPUTED: ("is unlike its peers", "No majority says which side is right, so it doesn't average"),
@@ -99,13 +98,13 @@ def describe(name: str, verdict: Verdict) -> str:
         return (
             f"{name} has seen {verdict.magnitude}s of size {verdict.value:.3g}, and the other nodes at most "
             f"{verdict.usual:.3g}. That is a discovery, or a different simulator. All steps are used, but until a peer "
-            f"sees similar values, {_NOTICES[verdict.magnitude]}. {_SWITCH}"
+            f"sees similar values, {_NOTICES[verdict.magnitude]}. {VOTING_SWITCH}"
         )
     if verdict.magnitude not in _DESCRIPTIONS:
         return f"{name} had an outdated model at the end of the run, and was left out of the final average"
     finding, consequence = _CONSEQUENCES[verdict.state]
     evidence = f"{_DESCRIPTIONS[verdict.magnitude]} {verdict.value:.3g}, against at most {verdict.usual:.3g} elsewhere"
-    return f"{name} {finding}: {evidence}. {consequence}. {_SWITCH}"
+    return f"{name} {finding}: {evidence}. {consequence}. {VOTING_SWITCH}"
 
 
 class Voter(NamedTuple):
@@ -238,7 +237,7 @@ class Plausibility:
         """
         voters = []
         for entry in self._detector.present(self._node.in_run(), now):
-            peaks, verdict = entry.standing
+            peaks, verdict, _ = entry.standing
             if not has_seen_similar(entry.extremes, self._node.progress.extremes):
                 peaks = peaks._replace(step=0.0)
             if verdict.state not in (VerdictState.OUTVOTED, VerdictState.ENDED):
@@ -320,12 +319,13 @@ class Plausibility:
 
     def _set(self, verdict: Verdict) -> None:
         peaks = largest(self._accepted, largest(self._pending, self._rejected))
-        self._node.standing = Standing(peaks._replace(step=max(peaks.step, self._earlier_step)), verdict)
+        peaks = peaks._replace(step=max(peaks.step, self._earlier_step))
+        self._node.standing = self._node.standing._replace(peaks=peaks, verdict=verdict)
 
     def _usual_step(self, now: float) -> float:
         """Returns the median of the live peers' largest steps, or 0. A peer with a strike may show a faulty one."""
         standings = [entry.standing for entry in self._detector.live(self._node.in_run(), now)]
-        steps = [peaks.step for peaks, verdict in standings if peaks.step and verdict.may_decide]
+        steps = [peaks.step for peaks, verdict, _ in standings if peaks.step and verdict.may_decide]
         return statistics.median_low(steps) if steps else 0.0
 
     def state_loaded(self, now: float) -> None:
@@ -357,8 +357,10 @@ class Plausibility:
         node = self._node
         earlier = self._unusual_since
         self._unusual_since = {}
-        for field in Extremes._fields:
-            record = find_record(field, node, self._detector, now)
+        records = {field: find_record(field, node, self._detector, now) for field in Extremes._fields}
+        confirmed = map(max, node.standing.confirmed, (record.usual for record in records.values()))
+        node.standing = node.standing._replace(confirmed=Extremes._make(confirmed))
+        for field, record in records.items():
             if record.unusual_rank is not None and record.rank < len(node.hosts):
                 notice = Verdict(VerdictState.UNUSUAL, field, record.value, record.usual)
                 since = earlier.get((record.rank, field), now)
@@ -425,7 +427,8 @@ def outdated_side(
     if is_unrelated:
         return min(first, second, key=lambda side: (side.model_return, side.version, -side.rank))
     comparable_updates = max(slower.new_updates, ABSENT_FACTOR * (slower.new_updates - WAKING_UPDATES))
-    return slower if was_absent and faster.new_updates > comparable_updates else None
+    has_missed_progress = faster.new_updates > comparable_updates and faster.model_return >= slower.model_return
+    return slower if was_absent and has_missed_progress else None
 
 
 class UsualDistance:

@@ -52,7 +52,7 @@ class GossipSettings(BaseModel):
     voting: bool = Field(
         True,
         description="Compare each node with the others, to outvote a faulty model and to report unusual rewards and "
-        "observations. Without it, only parameters that are not finite are rejected.",
+        "observations. An outdated model is replaced in any case.",
     )
     max_share: float = Field(
         0.05,

@@ -15,7 +15,7 @@ from zpala.config.sections import Config, RunConfig
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import ConfigError, RunDirectoryError, list_names
 from zpala.gossip.messages import FINISH_REASONS, VerdictState
-from zpala.gossip.plausibility import DISTANCE_FACTOR, FIRST_DISTANCE
+from zpala.gossip.plausibility import DISTANCE_FACTOR, FIRST_DISTANCE, VOTING_SWITCH
 from zpala.rl.models.normalizer import STATISTICS
 from zpala.runs.absent_nodes import absent_hosts, best_elsewhere, has_seen_end, listed_hosts, run_ids
 from zpala.runs.checkpoints import (
@@ -318,8 +318,8 @@ def _describe_outliers(checkpoints: Sequence[Checkpoint]) -> list[str]:
     distances = np.sqrt(square_distances / (square_norm or 1.0))
     usual = np.sort(distances)[len(checkpoints) // 2]
     limit = DISTANCE_FACTOR * max(usual, FIRST_DISTANCE)
-    text = "its distance from the other models is {:.3g}, where {:.3g} is usual"
-    return [text.format(distance, usual) if distance > limit else "" for distance in distances]
+    text = "its distance from the other models is {:.3g}, where {:.3g} is usual. {}"
+    return [text.format(distance, usual, VOTING_SWITCH) if distance > limit else "" for distance in distances]
 
 
 def _select_current(checkpoints: list[Checkpoint]) -> tuple[list[Checkpoint], list[str]]:

@@ -30,7 +30,7 @@ def test_before_there_are_statistics_differences_from_the_first_observation_are_
 
 def deviations_after(batches: list[torch.Tensor], limit: float = np.inf) -> NDArray[np.float32]:
     normalizer = Normalizer(3)
-    normalizer.start(data(1, 0))
+    normalizer.start(data(1, 0) * torch.tensor([0.0, 1.0, 1.0]))
     for x in batches:
         normalizer.observe(x, torch.ones(len(x), dtype=torch.bool), limit)
     return (1 / normalizer.statistics()[1]).numpy()
@@ -51,6 +51,14 @@ def test_frequent_extreme_observations_are_new_states_unless_they_exceed_the_lim
         x[::2, 0] = 1e6
     expected = float(torch.cat(batches)[:, 0].std()) if counts else 1.0
     assert deviations_after(batches, limit)[0] == pytest.approx(expected, rel=0.2 if counts else 2.0)
+
+
+@pytest.mark.parametrize(("batch", "count"), [(0, 1), (1, 1), (2, 20)])
+def test_an_element_is_still_protected_after_a_new_state(batch: int, count: int) -> None:
+    batches = [data(256, seed) * torch.tensor([1e4, 1.0, 1.0]) for seed in range(40)]
+    undisturbed = deviations_after(batches)
+    batches[batch][:count, 0] = 1e12
+    assert deviations_after(batches) == pytest.approx(undisturbed, rel=0.5)
 
 
 def test_a_rare_state_in_a_constant_element_reaches_the_network() -> None:

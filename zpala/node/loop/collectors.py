@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from zpala.environments.stepping.episodes import Episode
@@ -22,6 +23,7 @@ from zpala.experience.log import ExperienceLog
 from zpala.experience.strategies.pending_steps import Batch
 from zpala.experience.strategies.strategy import GossipLink
 from zpala.experience.transition_records import STAMP
+from zpala.gossip.extremes import extended
 from zpala.node.loop.episode_order import EpisodeReorderBuffer
 from zpala.node.loop.updates import Updater
 from zpala.rl.learning.algorithm import Algorithm
@@ -69,13 +71,19 @@ class _Stepping:
         self.algorithm = updates.algorithm
         self.report = updates.report
         self.learn = updates.learn_meanwhile
-        self.collected = updates.collected
+        self._updates = updates
         self.log = log
         self.progress = log.strategy.progress
         self.buffer = new_rollout(self.algorithm, log.format.spec, rows, slots)  # The pool writes into it.
         environments = slots // log.format.spec.agents
         self.order = EpisodeReorderBuffer(environments)
         self._stamps = np.zeros((rows, environments, len(STAMP)), np.int64)
+
+    def measure(self, rewards: NDArray[Any], observations: NDArray[Any]) -> None:
+        """Adds this node's new rewards and stored observations [T, N, ...] to its ``Extremes``."""
+        if self._updates.has_peers:
+            parts = self.log.format.observation_parts(observations.reshape(-1, *observations.shape[2:]))
+            self._updates.extremes = extended(self._updates.extremes, rewards, parts.values())
 
     def attach(self, pool: EnvironmentPool) -> Tensor:
         self.pool = pool
@@ -130,7 +138,7 @@ class LockStepCollector(_Stepping):
         finally:
             self._log_rows()
         arrays = rollout.arrays()
-        self.collected(arrays["raw_rewards"][arrays["valid"]], arrays["observations"][1:])
+        self.measure(arrays["raw_rewards"][arrays["valid"]], arrays["observations"][1:])
         rollout.truncate_before_gaps()
         self.progress.open_env_steps = env_steps = rollout.valid_steps()
         self._valid_share = env_steps / rollout.valid.numel()
@@ -272,7 +280,7 @@ class AsyncCollector(_Stepping):
         slots = [n for n in finished if valid[n]]
         self.log.strategy.rest(slots, (n for n in finished if not valid[n]))
         if slots:
-            self.collected(arrays["raw_rewards"][0, slots], arrays["observations"][1, slots])
+            self.measure(arrays["raw_rewards"][0, slots], arrays["observations"][1:2, slots])
             rows = np.zeros(len(slots), np.int64)
             self.log.append(self.log.format.records(self.buffer, self._stamps, rows, np.array(slots)), is_new=True)
 

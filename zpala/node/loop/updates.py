@@ -13,7 +13,6 @@ from safetensors import SafetensorError
 from safetensors.numpy import save_file
 
 from zpala.errors import ConfigError, Error, ExitCode
-from zpala.gossip.extremes import extended
 from zpala.gossip.magnitudes import bounded
 from zpala.gossip.messages import NO_EXTREMES, Magnitudes
 from zpala.node.reporting.metrics import MetricsAggregator
@@ -83,11 +82,6 @@ class Updater:
         waited_s = time.monotonic() - self._began_at
         if waited_s >= FIRST_NOTICE_S:
             tell(f"update {self._progress.node_updates + 1} to finish ({waited_s:.0f} s)")
-
-    def collected(self, rewards: NDArray[Any], observations: NDArray[Any]) -> None:
-        """Measures new transitions of this node's own environments."""
-        if self.has_peers:
-            self.extremes = extended(self.extremes, rewards, observations)
 
     def take_magnitudes(self) -> Magnitudes:
         """Returns the largest learning rate since the last call."""

@@ -87,6 +87,10 @@ Message = tuple[int, int] | Evaluation | str
 _log = logging.getLogger(__name__)
 
 
+class _DiscardedError(Exception):
+    """An evaluation has ended while its node was unlike the others."""
+
+
 class ControllerBaseline(BaseModel):
     """The evaluation metrics of the user's hand-written controller.
 
@@ -319,6 +323,8 @@ class Evaluator:
         def guarded() -> None:
             try:
                 work()
+            except _DiscardedError:
+                _log.info("%s doesn't count, because this node was suspected or had unusual rewards meanwhile", name)
             except Exception as error:  # An evaluation never ends a run.
                 if not self._stopped:
                     _log.warning("%s failed: %s. This doesn't affect training", name, error)
@@ -474,7 +480,7 @@ class Evaluator:
             raise RuntimeError(f"{message} (see {self._output})")
         if self._is_discarded or not self._is_trusted:
             self._lacks_baseline |= players == "controller"
-            raise RuntimeError("its result doesn't count, because this node was unlike the others meanwhile")
+            raise _DiscardedError
         if message.warning:
             _log.warning("evaluation: %s", message.warning)
         return message

@@ -22,6 +22,7 @@ import torch
 from zpala.config.sections import RunConfig
 from zpala.experience.progress_counters import ProgressCounters
 from zpala.gossip.messages import EndReason
+from zpala.gossip.plausibility import VOTING_SWITCH
 from zpala.node.state.env_wrapper_states import WRAPPERS
 from zpala.node.state.replay_checkpoints import ReplayCheckpointer
 from zpala.node.state.training_state import LoadScope, TrainingState
@@ -107,8 +108,9 @@ class CheckpointSaver:
             if is_suspected:
                 _log.warning(
                     "this node's model may be broken, so it is saved in %s instead of the final checkpoint. Commands "
-                    "use it only if you give them that folder. The setting gossip.voting=false turns this check off",
+                    "use it only if you give them that folder. %s",
                     self._folder.write_suspected(content),
+                    VOTING_SWITCH,
                 )
             else:
                 self.last = self._folder.write(content, final=final)

@@ -135,10 +135,16 @@ class Normalizer(nn.Module):
         deviations = distances - mean
         is_extreme = valid.unsqueeze(-1) & (deviations.abs() > EXTREME * std)
         is_above_limit = x.abs() > limit
-        self._extremes += (is_extreme & ~is_above_limit).sum(0)
+        new_extremes = (is_extreme & ~is_above_limit).sum(0)
+        self._extremes += new_extremes
         count = HORIZON * self.weight + self._collected[0] + valid_count
         is_rare = self._extremes <= (NEW_STATE_SHARE * count).clamp(1.0, NEW_STATE_COUNT)
-        return torch.where(is_extreme & (is_rare | is_above_limit), mean + std * deviations.sign(), distances)
+        self._extremes *= is_rare | (new_extremes > 0)  # The count starts anew once the statistics cover a new state.
+        # Even among new states, a single value may be wrong. So the largest counts at most as much as the next.
+        sizes = torch.where(is_extreme, deviations.abs(), 0.0)
+        second_largest = torch.cat([sizes, sizes.new_zeros(2, self.size)]).topk(2, dim=0).values[1]
+        counted = torch.where(is_rare | is_above_limit, std, sizes.minimum(second_largest.maximum(EXTREME * std)))
+        return torch.where(is_extreme, mean + counted * deviations.sign(), distances)
 
 
 class BackgroundSubtraction(ImageScaling):
