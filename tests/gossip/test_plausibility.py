@@ -358,7 +358,8 @@ def test_unusual_rewards_decide_nothing_until_one_peer_has_seen_similar_ones(siz
     assert finder.node.protocol.metrics()["applied"] > exchanges + 10
     for learner, view in zip(learners, views_of(learners), strict=True):
         assert (view.finish_reason, view.lowest_rank, view.suspicions, view.outdated) == ("", 1, 0, 0)
-        assert (view.return_mean, view.has_unusual_rewards) == (pytest.approx(9.9), learner is finder)
+        assert view.return_mean == pytest.approx(9.9)
+        assert view.has_unusual_rewards == (learner is finder)
         (notice,) = warnings_of(learner)
         assert notice.startswith("n0 has seen rewards of size 1e+03")
         assert "gossip.voting" in notice
