@@ -37,7 +37,7 @@ def test_an_error_reaches_another_process_with_its_exit_status(error: zpala.Erro
         (ExitCode.ENVIRONMENT, "an environment failed or timed out"),
         (128 + signal.SIGTERM, "killed by signal 15 (SIGTERM)"),
         (ExitCode.STOPPED, "stopped by zpala stop, SIGTERM or SIGUSR1"),
-        (128 + signal.SIGKILL, "out of memory"),
+        (128 + signal.SIGKILL, "memory has run out"),
         (128 + signal.SIGSEGV, "(SIGSEGV): native code"),
         (128 + signal.SIGUSR1, "(SIGUSR1)"),
         (77, "unknown status"),

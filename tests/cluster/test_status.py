@@ -180,7 +180,7 @@ def test_nodes_that_differ_from_most_others() -> None:
         compared([hosts[4]], [ObservedNodeStatus(ProcessStage.TRAINING, status=isolated)])[0].advice
         == "it has not averaged"
     )
-    witness = replace(last, verdicts=((0, Verdict(VerdictState.ENDED, "reward", 1e6, 1.0)),))
+    witness = replace(last, verdicts=((0, Verdict(VerdictState.ENDED, "step", 1e6, 1.0)),))
     gone, _ = compared([hosts[0], hosts[4]], [ObservedNodeStatus(), ObservedNodeStatus(status=witness)])
     assert "outvoted" in gone.advice
     assert "reward has the size 1e+06" in gone.advice
