@@ -38,7 +38,8 @@ from tests.benchmarks.same_run import COLOURS
 from tests.end_to_end.processes import ZPALA
 from tests.sim.cluster import NUMEL, VirtualCluster
 from zpala.errors import ExitCode
-from zpala.gossip import growing_batch
+from zpala.gossip.partners import exchanges_per_update
+from zpala.node.loop import growing_batch
 from zpala.results.atari_scores import ATARI_5, human_normalized, summarise
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 from zpala.runs.metrics_log import read_rows
@@ -94,8 +95,10 @@ class Arm:
 
     def options(self, exchanges: float | None, core_claims: str = "") -> list[str]:
         """Returns the options of this arm's nodes, whose arguments ``Overrides`` describes."""
-        arguments = (self.env_steps / self.budget, self.checkpoints, exchanges, not self.has_rule, core_claims)
-        settings = " ".join(f"--set {setting}" for setting in (*SETTINGS, f"node.num_envs={self.own_envs}"))
+        arguments = (self.env_steps / self.budget, self.checkpoints, exchanges, core_claims)
+        rule = "growing_batch" if self.has_rule else "true"
+        scaling = (f"algorithm.scale_with_nodes={rule}", f"node.num_envs={self.own_envs}")
+        settings = " ".join(f"--set {setting}" for setting in (*SETTINGS, *scaling))
         callback = f"{CALLBACK}:Overrides({','.join(map(repr, arguments))})"
         run = f"--env {self.env} --workers 0 --total-env-steps {self.budget}"
         return [*f"{LEARNERS[self.learner]} {run} {settings}".split(), "--callback", callback]
@@ -153,7 +156,7 @@ def time_pair(arm: Arm) -> Result:
     """Returns the speed and the exchanges of a node, in a run of two with the arm's settings, or alone in its arm."""
     nodes = min(arm.nodes, 2)
     env_steps = nodes * (WARM_UP_UPDATES * arm.own_envs * NUM_STEPS + TIMED_ENV_STEPS)
-    exchanges = growing_batch.exchanges_per_update(arm.nodes) if arm.has_rule else None
+    exchanges = exchanges_per_update(arm.nodes) if arm.has_rule else None
     # The two models of an exchange travel one after the other, so one queue for both directions costs no time.
     link = f"ip link set lo up && tc qdisc add dev lo root tbf rate {arm.link_mbit}mbit burst 70kb latency 1s"
     with tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder:

@@ -113,6 +113,7 @@ def test_nodes_with_an_algorithm_of_ones_own_agree_on_file_name_and_class(tmp_pa
         ("gossip", "dead_s", 60.0, {"gossip.dead_s"}),
         ("gossip", "exchange_timeout_s", 60.0, {"gossip.exchange_timeout_s"}),
         ("algorithm", "scale_with_nodes", False, {"scale_with_nodes"}),
+        ("algorithm", "scale_with_nodes", "growing_batch", {"scale_with_nodes"}),
         ("environment", "num_envs", 2, set()),
         ("run", "seed", 7, {"seed"}),
         ("run", "callbacks", ["zpala:Callback"], {"callbacks"}),

@@ -12,8 +12,10 @@ import torch
 
 from tests.environments.pools import environment_spec
 from zpala.config.precedence import load_config
+from zpala.errors import ConfigError
 from zpala.experience.strategies.strategy import GossipLink
 from zpala.gossip.events import ApplyAveragingDelta, ClusterView
+from zpala.node.loop.growing_batch import learning_rate_factor
 from zpala.node.loop.node_count_scaling import (
     REPORT_UPDATES,
     GrowingBatchScaling,
@@ -24,6 +26,8 @@ from zpala.node.loop.node_count_scaling import (
 from zpala.node.setup.build import create_algorithm
 from zpala.node.state.averaged_model import TrainingStateAdapter
 from zpala.node.state.training_state import TrainingState
+
+GROWING = {"algorithm.scale_with_nodes": "growing_batch"}
 
 spec_of = cache(environment_spec)  # Loading a game takes much longer than a case.
 
@@ -40,8 +44,9 @@ spec_of = cache(environment_spec)  # Loading a game takes much longer than a cas
         ("ALE/Pong-v5", {"preset": "pala"}, 2, 8),
         ("ALE/Pong-v5", {"preset": "pala"}, 12, 12),
         ("ALE/Pong-v5", {"preset": "paac"}, 2, 4),
-        ("ALE/Pong-v5", {"algorithm.name": "nstep_q", "algorithm.optimizer": "soap"}, 2, 8),
-        ("CartPole-v1", {"algorithm.optimizer": "soap"}, 2, 16),
+        ("ALE/Pong-v5", {"algorithm.name": "nstep_q", **GROWING}, 2, 8),
+        ("ALE/Pong-v5", {"algorithm.name": "a2c", "algorithm.optimizer": "soap"}, 2, 4),
+        ("CartPole-v1", GROWING, 2, 16),
         ("CartPole-v1", {}, 2, 16),
         ("CartPole-v1", {"environment.workers": 2}, 2, 4),
         ("CartPole-v1", {"environment.workers": 16}, 2, 16),
@@ -56,15 +61,53 @@ def test_four_nodes_divide_only_environments_that_take_turns(
 
 @pytest.mark.parametrize("preset", ["cartpole", "a2c-acrobot", "nstep_q-cartpole", "paac", "gala", "ppo-atari", "pala"])
 def test_only_the_batch_of_pala_grows(preset: str) -> None:
-    config = load_config(None, {"preset": preset, "environment.workers": 2})
-    assert batch_grows(config, spec_of("ALE/Pong-v5")) == (preset == "pala")
+    assert batch_grows(load_config(None, {"preset": preset})) == (preset == "pala")
 
 
-def test_a_node_says_how_it_scales() -> None:
-    config = load_config(None, {"preset": "pala", "environment.workers": 0})
-    (line,) = describe_scaling(config, spec_of("ALE/Pong-v5"), nodes=16, own_envs=4)
-    assert "by up to 8, and aims at 1 exchange" in line
-    assert not describe_scaling(config, spec_of("ALE/Pong-v5"), nodes=1, own_envs=16)
+@pytest.mark.parametrize("workers", [0, 2, 16])
+@pytest.mark.parametrize("optimizer", ["adam", "soap"])
+@pytest.mark.parametrize(
+    ("rule", "expected"),
+    [
+        (True, "= true, this node multiplies the learning rate by up to 4, and averages as often as gossip.max_share"),
+        ("growing_batch", "= growing_batch, this node multiplies the learning rate by up to 8, and aims at 1 exchange"),
+    ],
+)
+def test_only_the_setting_chooses_the_rule_and_a_node_names_it(
+    rule: object, expected: str, optimizer: str, workers: int
+) -> None:
+    settings = {"algorithm.scale_with_nodes": rule, "algorithm.optimizer": optimizer, "environment.workers": workers}
+    config = load_config(None, {"environment.num_envs": 16, **settings})
+    own_envs = own_environments(config, spec_of("CartPole-v1"), nodes=16, cores=1)
+    (line,) = describe_scaling(config, nodes=16, own_envs=own_envs)
+    assert expected in line
+    assert not describe_scaling(config, nodes=1, own_envs=16)
+
+
+@pytest.mark.parametrize("algorithm", ["ppo", "dqn", "sac"])
+def test_an_algorithm_with_several_steps_per_rollout_refuses_a_growing_batch(algorithm: str) -> None:
+    with pytest.raises(ConfigError, match=r"scale_with_nodes.*growing_batch"):
+        load_config(None, {"algorithm.name": algorithm, **GROWING})
+
+
+@pytest.mark.parametrize(
+    ("nodes", "environment_share", "exchanges", "expected"),
+    [
+        (1, 1.0, 0.0, 1.0),
+        (4, 1 / 2, 0.5, 4**0.75),
+        (16, 1 / 4, 4.0, 8.0),
+        (16, 1.0, 4.0, 8.0),  # Nodes with many cores keep all their environments.
+        (16, 1 / 4, 1.0, 8.0),
+        (16, 1 / 4, 1 / 4, 4.0),
+        (16, 1 / 4, 0.0, 1.0),
+        (4, 1 / 4, 1.0, 2.0),  # Twelve of 16 nodes are missing.
+        (1, 1 / 4, 0.0, 0.5),
+    ],
+)
+def test_the_learning_rate_follows_the_live_nodes_and_their_exchanges(
+    nodes: int, environment_share: float, exchanges: float, expected: float
+) -> None:
+    assert learning_rate_factor(nodes, environment_share, exchanges) == pytest.approx(expected)
 
 
 def test_too_few_exchanges_lower_the_learning_rate_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:

@@ -10,11 +10,11 @@ import math
 from abc import ABC, abstractmethod
 
 from zpala.gossip.exchange import CONNECTION, RECEIVER_OUTDATED, SENDER_OUTDATED, TIMEOUT, Exchange, ExchangeCoordinator
-from zpala.gossip.growing_batch import exchanges_per_update
 from zpala.gossip.membership import LocalNodeState, Member
 from zpala.gossip.phases import ENDED
 from zpala.gossip.plausibility import Plausibility
 from zpala.gossip.slow_peers import FIRST_DURATION_S, SLOW_EXCHANGE_MIN_S, SLOW_SHARE, smoothed_s
+from zpala.gossip.snapshots import MAX_QUEUED
 from zpala.gossip.startup import Startup
 
 BURST_S = 1.0  # The rate limit is a token bucket, which saves unused CPU budget for at most this time.
@@ -72,8 +72,13 @@ class OfferRateLimit(OfferPacing):
         return self._paid_at if self.has_new_snapshot else math.inf
 
 
+def exchanges_per_update(nodes: int) -> float:
+    """Returns how often each of ``nodes`` nodes should average per update, as initiator or responder."""
+    return min(math.sqrt(nodes) / 4, MAX_QUEUED)
+
+
 class ExchangeQuota(OfferPacing):
-    """Allows offers while this node has made fewer exchanges per update than ``growing_batch`` asks for."""
+    """Allows offers while this node has made fewer exchanges than ``exchanges_per_update`` asks for."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -45,7 +45,7 @@ class ClusterSpec:
     versions: str = ""  # A peer with other versions of Python or packages causes a warning.
     start_limit_s: float = 0.0  # the longest time that a node may need to start its environments
     store: TransitionStore | None = None  # the transitions of all nodes; None unless the nodes share them
-    paced_by_updates: bool = False  # whether exchanges follow ``growing_batch`` instead of ``gossip.max_share``
+    paced_by_updates: bool = False  # whether ``ExchangeQuota`` paces the exchanges, instead of ``gossip.max_share``
     shares_schedule: bool = True  # whether the learning rate follows the run's progress, instead of each node's own
 
 

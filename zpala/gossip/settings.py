@@ -54,7 +54,7 @@ class GossipSettings(BaseModel):
         gt=0,
         le=1,
         description="Fraction of one CPU core that averaging may use, unless a node waits for new parameters. "
-        "It has no effect if the batch grows with the nodes, as in the preset pala.",
+        "It has no effect if algorithm.scale_with_nodes is growing_batch, as in the preset pala.",
     )
 
     def config_fingerprint(self) -> dict[str, str]:

@@ -321,7 +321,7 @@ class Node:
                 shortened(", ".join(versions)),
                 config.environment.start_limit_s,
                 self._log.store if self._strategy.SHARES_STEPS else None,
-                paced_by_updates=batch_grows(setup.run_config, setup.spec),
+                paced_by_updates=batch_grows(config),
             ),
             StopConditions(config.run.total_env_steps, targets),
             replace(self._run.history, starts_anew=setup.starts_anew),

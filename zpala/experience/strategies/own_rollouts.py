@@ -1,8 +1,7 @@
 """The strategy of GALA and PALA: each node learns from its own rollouts, and the nodes only average their models.
 
 With 1/N of every batch and sqrt(N) times the learning rate, the average of N models makes the same optimiser steps as
-one node with the whole batch. ``gossip/learning_rate_factor.py`` estimates the factor from the models' distance.
-``gossip/growing_batch.py`` has the rule for a batch that grows with N.
+one node with the whole batch. ``node/loop/node_count_scaling.py`` applies this rule, or that of a growing batch.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Adapts batch size and learning rate to the number of nodes, if each node learns only from its own rollouts.
 
-With ``algorithm.scale_with_nodes``, A2C and n-step Q-learning step fewer environments (``own_environments``). If the
-run's batch grows with its nodes (``batch_grows``), ``GrowingBatchScaling`` sets the learning rate. Otherwise
-``NodeCountScaling`` does, also for the other algorithms. ``experience/strategies/own_rollouts.py`` gives the reason.
+Only ``algorithm.scale_with_nodes`` chooses the rule, and all nodes of a run must have the same value. With true,
+``MeasuredScaling`` sets the learning rate; ``experience/strategies/own_rollouts.py`` gives the reason. With
+"growing_batch", ``GrowingBatchScaling`` does. A node's cores and workers change only its number of environments.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ import torch
 
 from zpala.config.sections import Config
 from zpala.experience.strategies.strategy import GossipLink
-from zpala.gossip import growing_batch
-from zpala.gossip.learning_rate_factor import LearningRateFactor
+from zpala.gossip.partners import exchanges_per_update
+from zpala.node.loop import growing_batch
+from zpala.node.loop.learning_rate_factor import LearningRateFactor
 from zpala.rl.algorithm_lookup import find_algorithm
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.spec import EnvironmentSpec
@@ -42,12 +43,9 @@ def _divides_environments(config: Config, spec: EnvironmentSpec) -> bool:
     return scales_with_nodes(config) and _makes_one_step(config) and are_slow
 
 
-def batch_grows(config: Config, spec: EnvironmentSpec) -> bool:
-    """Returns whether the run follows the rule of ``gossip/growing_batch.py``, instead of keeping one node's batch.
-
-    The rule was measured only with SOAP, whose preconditioning lets it gain from larger batches.
-    """
-    return _divides_environments(config, spec) and config.algorithm.optimizer == "soap"
+def batch_grows(config: Config) -> bool:
+    """Returns whether the run follows the rule of ``growing_batch.py``."""
+    return config.gossip.enabled and getattr(config.algorithm, "scale_with_nodes", False) == "growing_batch"
 
 
 def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: int) -> int:
@@ -61,23 +59,26 @@ def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: i
     if not _divides_environments(config, spec):
         return num_envs
     parallel = min(config.environment.worker_count or cores, num_envs)
-    if batch_grows(config, spec):
+    if batch_grows(config):
         return max(growing_batch.environments_per_node(num_envs, nodes), parallel)
     return max(math.ceil(num_envs / nodes), parallel)
 
 
-def describe_scaling(config: Config, spec: EnvironmentSpec, nodes: int, own_envs: int) -> list[str]:
+def describe_scaling(config: Config, nodes: int, own_envs: int) -> list[str]:
     """Returns a line on the learning rate and the averaging of a node with ``own_envs`` environments, if they scale."""
     if nodes == 1 or not (scales_with_nodes(config) and _makes_one_step(config)):
         return []
-    if batch_grows(config, spec):
-        exchanges = growing_batch.exchanges_per_update(nodes)
+    if batch_grows(config):
+        rule = "growing_batch"
+        exchanges = exchanges_per_update(nodes)
         factor = growing_batch.learning_rate_factor(nodes, own_envs / config.environment.num_envs, exchanges)
         averaging = f"aims at {exchanges:.2g} exchange(s) per update"
     else:
+        rule = "true"
         factor = math.sqrt(nodes)
         averaging = "averages as often as gossip.max_share allows"
-    return [f"with {nodes} nodes, this node multiplies the learning rate by up to {factor:.2g}, and {averaging}"]
+    run = f"with {nodes} nodes and algorithm.scale_with_nodes = {rule}"
+    return [f"{run}, this node multiplies the learning rate by up to {factor:.2g}, and {averaging}"]
 
 
 class GrowingBatchScaling:
@@ -124,7 +125,7 @@ class GrowingBatchScaling:
 
     def _report(self, achieved: float) -> None:
         """Logs when too few exchanges begin to cost a quarter of the learning rate, and when they cease to."""
-        wanted = growing_batch.exchanges_per_update(self._nodes)
+        wanted = exchanges_per_update(self._nodes)
         factor = self._factor(achieved)
         full_factor = self._factor(wanted)
         if factor < 0.75 * full_factor and not self._has_warned:
@@ -142,7 +143,7 @@ class GrowingBatchScaling:
             _log.info("too few exchanges no longer limit this node's learning rate")
 
 
-class NodeCountScaling:
+class MeasuredScaling:
     """Scales the learning rate and gradient clipping with the number of nodes that average.
 
     It measures how much each local update changes a sample of the parameters. ``LearningRateFactor`` compares this

@@ -182,7 +182,7 @@ class NodeSetup:
         is_given = requested.node.num_envs or host.num_envs or requested.environment.cores
         if is_given or num_envs < requested.environment.num_envs:
             _log.info("%s: this node steps %d environment(s)", name, num_envs)
-        for line in describe_scaling(self.run_config, spec, len(self.peers.hosts), num_envs):
+        for line in describe_scaling(self.run_config, len(self.peers.hosts), num_envs):
             _log.info("%s: %s", name, line)
         _log.info("%s: observations: %s; network: %s", name, spec.observation(), network.describe())
         for line in describe_flattened_images(requested, spec):

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.learning.executor import Fixed
-from zpala.rl.learning.hyperparameters import OptimizerName, Schedule
+from zpala.rl.learning.hyperparameters import OptimizerName, ScalingRule, Schedule
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
 from zpala.rl.learning.policy_gradient_base import (
     PolicyGradient,
@@ -43,6 +43,7 @@ class A2CSettings(PolicyGradientSettings):
     num_steps: int = 5
     optimizer: OptimizerName = "rmsprop"
     lr: Schedule = (7e-4, 0.0)
+    scale_with_nodes: ScalingRule = True
 
 
 class A2C(PolicyGradient):

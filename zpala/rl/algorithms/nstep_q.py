@@ -23,7 +23,7 @@ from torch import Tensor
 
 from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.learning.executor import Fixed
-from zpala.rl.learning.hyperparameters import OptimizerName, Schedule
+from zpala.rl.learning.hyperparameters import OptimizerName, ScalingRule, Schedule
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
 from zpala.rl.learning.q_learning import QLearning, QLearningSettings, q_loss
 from zpala.rl.learning.returns import ReturnInputs, ValueInputs, batch_of, discounts, mean_weights, n_step_returns
@@ -47,9 +47,7 @@ class NStepQSettings(QLearningSettings):
         description="Final values of epsilon, each for an equal share of the environments; "
         "[]: all have that of epsilon, which is the default if you set epsilon.",
     )
-    scale_with_nodes: bool = Field(
-        True, description="Divide the run among the live nodes, and increase lr with their number."
-    )
+    scale_with_nodes: ScalingRule = True
 
     @model_validator(mode="before")
     @classmethod

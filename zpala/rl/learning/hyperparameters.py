@@ -143,6 +143,14 @@ def schedule_points(schedule: float | tuple[float, ...]) -> tuple[float, float, 
 
 
 OptimizerName = Literal["adam", "rmsprop", "rmsprop_tf", "soap"]
+# The setting ``scale_with_nodes`` of the algorithms that make one optimiser step per rollout.
+ScalingRule = Annotated[
+    bool | Literal["growing_batch"],
+    Field(
+        description="How N nodes share the run. true: lr grows by a measured factor of at most sqrt(N). growing_batch: "
+        "they divide sqrt(N) times num_envs, and lr grows by up to N^0.75. false: each keeps num_envs and lr."
+    ),
+]
 
 
 class AlgorithmSettings(Section):

@@ -77,7 +77,7 @@ class Optimizer(ABC):
     def delay_steps(self, is_delayed: bool) -> None:
         """Sets whether each step changes the parameters only during the next ``step``. False adds any delayed step.
 
-        The node calls it if peers average each step before this node acts with it; see ``gossip/growing_batch.py``.
+        The node calls it if peers average each step before this node acts with it; see ``growing_batch.py``.
         """
         if not is_delayed:
             self._add_delayed_step(self._flat.parameters)

@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 
-from zpala.gossip.learning_rate_factor import LearningRateFactor
+from zpala.node.loop.learning_rate_factor import LearningRateFactor
 
 
 def test_a_worked_example() -> None:

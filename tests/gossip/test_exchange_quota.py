@@ -1,4 +1,4 @@
-"""The scaling rule for a batch that grows with the nodes, and the pacing of its exchanges."""
+"""A node's updates pace its exchanges, if the run's batch grows with its nodes."""
 
 from __future__ import annotations
 
@@ -7,28 +7,7 @@ import math
 import pytest
 
 from tests.sim.cluster import VirtualCluster
-from zpala.gossip.growing_batch import learning_rate_factor
 from zpala.gossip.partners import ExchangeQuota
-
-
-@pytest.mark.parametrize(
-    ("nodes", "environment_share", "exchanges", "expected"),
-    [
-        (1, 1.0, 0.0, 1.0),
-        (4, 1 / 2, 0.5, 4**0.75),
-        (16, 1 / 4, 4.0, 8.0),
-        (16, 1.0, 4.0, 8.0),  # Nodes with many cores keep all their environments.
-        (16, 1 / 4, 1.0, 8.0),
-        (16, 1 / 4, 1 / 4, 4.0),
-        (16, 1 / 4, 0.0, 1.0),
-        (4, 1 / 4, 1.0, 2.0),  # Twelve of 16 nodes are missing.
-        (1, 1 / 4, 0.0, 0.5),
-    ],
-)
-def test_the_learning_rate_follows_the_live_nodes_and_their_exchanges(
-    nodes: int, environment_share: float, exchanges: float, expected: float
-) -> None:
-    assert learning_rate_factor(nodes, environment_share, exchanges) == pytest.approx(expected)
 
 
 def test_only_three_missed_or_surplus_exchanges_carry_over() -> None:

@@ -1,6 +1,6 @@
 """The factor by which a node's learning rate grows because other nodes average with it.
 
-This module runs in the learner thread. The mean of n parameter updates u_i with equal norm and correlation rho has
+The mean of n parameter updates u_i with equal norm and correlation rho has
 the norm |u| sqrt(rho + (1 - rho) / n). ``LearningRateFactor.value`` is the inverse of that root, so that the
 averaged model moves as far per update as one node does alone. The factor is 1 for identical updates, and sqrt(n)
 for independent ones.

@@ -6,7 +6,7 @@ growth.
 
 Longer steps also drive the nodes apart, and learning collapses if their models differ too much. Their distance is about
 proportional to the learning rate, divided by the square root of the exchanges per update. So the exchanges that a node
-achieves limit its learning rate.
+achieves limit its learning rate. ``ExchangeQuota`` in ``gossip/partners.py`` paces them.
 
 A step is meant for the average, and is far too long for the small batch from which it came. So a node with peers delays
 each step by one update (``Optimizer.delay_steps``). Its snapshots contain the step at once, and an exchange usually
@@ -17,8 +17,6 @@ from __future__ import annotations
 
 import math
 
-from zpala.gossip.snapshots import MAX_QUEUED
-
 # The highest factor of the learning rate with one exchange per update. In a model of 16 nodes on Breakout, 8 was
 # better than 4 with one exchange per update, and too high with half as many.
 FACTOR_AT_ONE_EXCHANGE = 8.0
@@ -26,11 +24,6 @@ FACTOR_AT_ONE_EXCHANGE = 8.0
 
 def environments_per_node(num_envs: int, nodes: int) -> int:
     return math.ceil(num_envs / math.sqrt(nodes))
-
-
-def exchanges_per_update(nodes: int) -> float:
-    """Returns how often each of ``nodes`` nodes should average per update, as initiator or responder."""
-    return min(math.sqrt(nodes) / 4, MAX_QUEUED)
 
 
 def learning_rate_factor(nodes: int, environment_share: float, exchanges: float) -> float:
