@@ -14,6 +14,7 @@ from tests.benchmarks import (
     published,
     same_run,
     scaling,
+    scaling_rules,
     uneven,
 )
 from tests.benchmarks.peers import __main__ as peers
@@ -48,6 +49,7 @@ def tables() -> dict[str, dict[str, str]]:
             "games": papers.games_table(data("papers")),
             "speed-up": scaling.table(data("scaling")),
             "rule": scaling.rule_table(data("scaling-minatar")),
+            "both-rules": scaling_rules.table(data("scaling-rules")),
             "atari-5": scaling.atari_5_table(data("atari-scores")),
             "qbert": scaling.qbert_table(data("atari-scores")),
             "scaling": papers.scaling_table(data("papers")),

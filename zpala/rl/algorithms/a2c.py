@@ -43,7 +43,7 @@ class A2CSettings(PolicyGradientSettings):
     num_steps: int = 5
     optimizer: OptimizerName = "rmsprop"
     lr: Schedule = (7e-4, 0.0)
-    scale_with_nodes: ScalingRule = True
+    scale_with_nodes: ScalingRule = True  # type: ignore[assignment]  # PPO shares the base, but not this rule.
 
 
 class A2C(PolicyGradient):
