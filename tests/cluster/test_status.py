@@ -183,7 +183,7 @@ def test_nodes_that_differ_from_most_others() -> None:
     witness = replace(last, verdicts=((0, Verdict(VerdictState.ENDED, "step", 1e6, 1.0)),))
     gone, _ = compared([hosts[0], hosts[4]], [ObservedNodeStatus(), ObservedNodeStatus(status=witness)])
     assert "outvoted" in gone.advice
-    assert "reward has the size 1e+06" in gone.advice
+    assert "its parameters by 1e+06" in gone.advice
     starting = Status(
         node="n0",
         rank=0,
