@@ -54,6 +54,31 @@ def test_a_line_may_say_how_a_launcher_reaches_its_machine() -> None:
         assert str(outcome_of(line)).startswith("h:1: ")
 
 
+def test_a_range_of_ports_counts_as_one_line_for_each() -> None:
+    ranges = parse_hosts("my-oak:5670-5671\nbig kim@[::1]:7-8 envs=3\nlast elm:9-9", "h")
+    lines = parse_hosts("my-oak:5670\nmy-oak:5671\nbig-7 [::1]:7 envs=3\nbig-8 [::1]:8 envs=3\nlast-9 elm:9", "h")
+    assert [(host.rank, host.line) for host in ranges] == [(host.rank, host.line) for host in lines]
+    assert [host.source_line for host in ranges] == [1, 1, 2, 2, 3]
+    assert ranges[3].login == "kim@::1"
+    assert parse_hosts("big oak:1-1", "h").discontinued(parse_hosts("big oak:1-4", "h"), "h") is None
+
+
+@pytest.mark.parametrize(
+    ("line", "named"),
+    [
+        ("oak:9-7", "9-7"),
+        ("oak:7-", "7-"),
+        ("oak:7-65536", "65536"),
+        ("elm:1-3", "elm:2"),
+        (f"oak:7-9 {KEY}", "token"),
+        (f"{'n' * 64} oak:7-9", "n-7"),
+    ],
+)
+def test_a_wrong_range_of_ports_names_its_line(line: str, named: str) -> None:
+    with pytest.raises(ConfigError, match=f"^h:2: .*{named}"):
+        parse_hosts(f"elm:2\n{line}", "h")
+
+
 def test_a_list_of_hosts_is_a_sequence() -> None:
     hosts = parse_hosts(FILE, "hosts.txt")
     assert len(hosts) == 4

@@ -143,7 +143,8 @@ def test_the_settings_of_the_zoo_are_those_of_the_preset(tmp_path: Path) -> None
 
 def test_the_hosts_files_parse() -> None:
     hosts = parse_hosts(blocks(MANUAL["reference/hosts-file.md"])[0], "hosts-file.md")
-    assert [(host.name, host.port) for host in hosts] == [("10.0.0.11:5670", 5670), ("gpu1", 5670), ("v6", 5670)]
+    oak = [(f"oak:{port}", port) for port in range(5670, 5678)]
+    assert [(host.name, host.port) for host in hosts] == [("10.0.0.11:5670", 5670), ("gpu1", 5670), ("v6", 5670), *oak]
     assert len(parse_hosts(blocks(MANUAL["start/several-machines.md"], "text")[0], "several-machines.md")) == 3
     keyed = parse_hosts(blocks(MANUAL["reference/hosts-file.md"])[1], "hosts-file.md")
     assert len(keyed) == 2

@@ -217,14 +217,10 @@ def test_without_keys_in_the_file_a_key_does_not_count(claim: Claimer, local: Ho
     assert claim(local, keys=keys).key is None
 
 
-def test_two_lines_of_one_address_need_a_name(claim: Claimer, ports: list[int]) -> None:
+def test_lines_of_one_address_are_taken_in_turn(claim: Claimer, ports: list[int]) -> None:
     hosts = hosts_of(f"a 10.9.8.6:{ports[0]}", f"b 10.9.8.6:{ports[1]}", f"c {OTHER}:{ports[2]}")
     here = machine(own=("10.9.8.6",))
-    with pytest.raises(NetworkError, match="--name") as caught:
-        claim(hosts, insecure=True, machine=here)
-    assert caught.value.exit_code == 3
-    assert f"a (10.9.8.6:{ports[0]}), b (10.9.8.6:{ports[1]})." in str(caught.value)
-    assert claim(hosts, name="b", insecure=True, machine=here).rank == 1
+    assert [claim(hosts, insecure=True, machine=here).rank for _ in range(2)] == [0, 1]
 
 
 def test_loopback_beside_an_address_needs_a_name(claim: Claimer, ports: list[int]) -> None:

@@ -1,5 +1,7 @@
 """Parses hosts.txt, which has one ``[name] [user@]host:port [options] [key]`` per line.
 
+A line with a range of ports, such as ``oak:5670-5677``, counts as one line for each port.
+
 This module reads no files and resolves no names. A node's position in the file, from 0, is its rank
 in the topology and in messages, so all copies of the file must have the same order. During a run,
 nodes can be appended; when two nodes connect, they compare the part that both copies have. A node
@@ -148,24 +150,22 @@ def parse_hosts(text: str, source: str) -> HostList:
         if not words:
             continue
         try:
-            host = _parse_line(words, len(hosts), source_line)
-            _claim_unique_values(host, seen)
-            if hosts and (hosts[0].key is None) != (host.key is None):
-                has, has_not = ("no key", "one") if host.key is None else ("a key", "none")
-                raise ConfigError(
-                    f"{host.name} has {has}, and line {hosts[0].source_line} has {has_not}; give "
-                    "every node a key or none"
-                )
+            for host in _parse_line(words, len(hosts), source_line):
+                _claim_unique_values(host, seen)
+                if hosts and (hosts[0].key is None) != (host.key is None):
+                    has, has_not = ("no key", "one") if host.key is None else ("a key", "none")
+                    raise ConfigError(
+                        f"{host.name} has {has}, and line {hosts[0].source_line} has {has_not}; give "
+                        "every node a key or none"
+                    )
+                if len(hosts) == NODES_MAX:
+                    raise ConfigError(f"too many nodes; a run has at most {NODES_MAX} nodes")
+                hosts.append(host)
         except ConfigError as error:
             raise ConfigError(f"{source}:{source_line}: {error}") from None
-        hosts.append(host)
     if not hosts:
         raise ConfigError(
             f"{source}:1: no node in the file; write one 'host:port' per line, for example '127.0.0.1:5670'"
-        )
-    if len(hosts) > NODES_MAX:
-        raise ConfigError(
-            f"{source}:{hosts[NODES_MAX].source_line}: too many nodes; a run has at most {NODES_MAX} nodes"
         )
     return HostList(tuple(hosts))
 
@@ -201,18 +201,17 @@ def _claim_unique_values(host: Host, seen: dict[tuple[str, str], Host]) -> None:
         )
 
 
-def _parse_line(words: list[str], rank: int, source_line: int) -> Host:
+def _parse_line(words: list[str], rank: int, source_line: int) -> Iterator[Host]:
+    """Yields one node for each port of a line. With a range of ports, the nodes' names end in their ports."""
     options = _parse_options([word for word in words[1:] if "=" in word])
     rest = [words[0], *(word for word in words[1:] if "=" not in word)]
     name = rest.pop(0) if len(rest) > 1 and ":" not in rest[0] else None
-    if name is not None and not _NAME.fullmatch(name):
-        raise ConfigError(
-            f"the name {name!r} cannot be used; use 1 to 64 letters, digits, '.', '_', '-', the first a letter or digit"
-        )
+    if name is not None:
+        _check_name(name)
     user, at, host_port = rest.pop(0).rpartition("@")
     if at and not _USER.fullmatch(user):
         raise ConfigError(f"{_shortened(user)!r} is not a user name; write it as kim@node1:5670")
-    address, port = _parse_address(host_port)
+    address, ports = _parse_address(host_port)
     key = rest.pop(0) if rest else None
     if rest:
         raise ConfigError(f"the line has {len(words)} words; write '{_SYNTAX}', and '#' before a comment")
@@ -220,18 +219,35 @@ def _parse_line(words: list[str], rank: int, source_line: int) -> Host:
         raise ConfigError(
             f"{_shortened(key)!r} is not a key; a key has 64 hex digits, and a name comes before the address"
         )
-    host = Host(
+    if key is not None and len(ports) > 1:
+        raise ConfigError("a key belongs to one node; write one line for each port, or use a token instead of keys")
+    first = Host(
         rank,
         name or "",
         address,
-        port,
+        ports[0],
         key.lower() if key else None,
         source_line,
         num_envs=_parse_num_envs(options["envs"]) if "envs" in options else None,
         login=user + at + host_port.rpartition(":")[0].strip("[]"),
         python=options.get("python"),
     )
-    return host if name else replace(host, name=host.host_port)
+    is_range = "-" in host_port.rpartition(":")[2]
+    for offset, port in enumerate(ports):
+        host = replace(first, rank=rank + offset, port=port)
+        if name is None:
+            host = replace(host, name=host.host_port)
+        elif is_range:
+            host = replace(host, name=f"{name}-{port}")
+            _check_name(host.name)
+        yield host
+
+
+def _check_name(name: str) -> None:
+    if not _NAME.fullmatch(name):
+        raise ConfigError(
+            f"the name {name!r} cannot be used; use 1 to 64 letters, digits, '.', '_', '-', the first a letter or digit"
+        )
 
 
 def _parse_options(words: list[str]) -> dict[str, str]:
@@ -254,14 +270,17 @@ def _parse_num_envs(digits: str) -> int:
     return int(digits)
 
 
-def _parse_address(word: str) -> tuple[str, int]:
-    """Splits ``host:port`` into a canonical host and a port; raises ConfigError if invalid."""
+def _parse_address(word: str) -> tuple[str, range]:
+    """Splits ``host:port`` or ``host:first-last`` into a canonical host and ports; raises ConfigError if invalid."""
     host, colon, digits = word.rpartition(":")
     if not colon or not host or (word.startswith("[") and word.endswith("]")):
         missing = "host" if colon and not host else "port"
         raise ConfigError(f"{_shortened(word)!r} has no {missing}; write host:port, for example node1:5670")
-    port = parse_port(digits)
-    return _canonical_address(host), port
+    ends = digits.split("-") if re.fullmatch(r"[0-9]+-[0-9]+", digits) else [digits]
+    ports = range(parse_port(ends[0]), parse_port(ends[-1]) + 1)
+    if not ports:
+        raise ConfigError(f"the range of ports {digits} is empty; write the lower port first, as in node1:5670-5677")
+    return _canonical_address(host), ports
 
 
 def parse_port(digits: str) -> int:

@@ -6,6 +6,7 @@ import csv
 import io
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from zpala.errors import ConfigError, RunDirectoryError, list_names
+from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.phases import LEARNING, Phase
 from zpala.results.atari_scores import experiment_of, game_name, protocol_of, recorded_environment
 from zpala.runs.absent_nodes import has_seen_end, run_ids
@@ -195,9 +197,10 @@ def read_run(run: Path, whole_path: bool = False) -> RunCurves:
     if not manifests:  # only the metrics were copied
         return RunCurves(name, name, curves, directories=tuple(nodes))
     hosts = (run / "hosts.txt").read_text(encoding="utf-8") if (run / "hosts.txt").exists() else ""
-    host_lines = [line for line in hosts.splitlines() if line.partition("#")[0].strip()]
     newest = manifests[-1].settings
-    hosts_text = hosts if host_lines else ""
+    listed_nodes = 0
+    with suppress(ConfigError):  # With a rendezvous, the file lists no nodes.
+        listed_nodes = len(parse_hosts(hosts, "hosts.txt"))
     environments = [recorded_environment(manifest) for manifest in manifests]
     return RunCurves(
         label=name,
@@ -205,12 +208,12 @@ def read_run(run: Path, whole_path: bool = False) -> RunCurves:
         curves=curves,
         facts=_title_parts(newest),
         settings=_learning_settings(manifests),
-        hosts_text=hosts_text,
+        hosts_text=hosts if listed_nodes else "",
         seed=newest.get("run.seed"),
         game=game_name(environments[-1]),
         protocol=" and ".join(dict.fromkeys(map(protocol_of, environments))),
         directories=tuple(nodes),
-        node_count=max(_trained_nodes(curves), read_facts(run).nodes) or len(host_lines) or len(curves),
+        node_count=max(_trained_nodes(curves), read_facts(run).nodes) or listed_nodes or len(curves),
     )
 
 

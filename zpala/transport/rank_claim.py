@@ -135,7 +135,7 @@ def _named(hosts: HostList, name: str, machine: LocalMachine) -> _Candidate:
 
 
 def _nodes_on_this_machine(hosts: HostList, machine: LocalMachine) -> list[_Candidate]:
-    """Returns this machine's nodes. There may be several only if all have loopback addresses."""
+    """Returns this machine's nodes. There may be several only if all have one address, or loopback addresses."""
     local_addresses = machine.own_addresses(hosts)
     matching = [host for host in hosts if local_addresses[host]]
     if not matching:
@@ -143,7 +143,8 @@ def _nodes_on_this_machine(hosts: HostList, machine: LocalMachine) -> list[_Cand
     if not matching:
         raise _no_line_error(hosts, machine)
     candidates = [(host, _listening_address(host, local_addresses[host], machine)) for host in matching]
-    if len(candidates) > 1 and not all(_is_loopback(address) for _, address in candidates):
+    has_several_addresses = len({host.address for host in matching}) > 1
+    if has_several_addresses and not all(_is_loopback(address) for _, address in candidates):
         raise NetworkError(
             f"{len(candidates)} lines of the hosts file belong to this machine: "
             f"{labels_of(matching)}. Choose one with --name."
