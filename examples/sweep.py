@@ -12,7 +12,7 @@ from optuna.storages.journal import JournalFileBackend, JournalStorage
 
 import zpala
 
-train = partial(zpala.train, preset="ppo-cartpole", total_env_steps=100_000)
+train = partial(zpala.train, preset="ppo-cartpole", nodes=1, total_env_steps=100_000)
 
 
 class Report(zpala.Callback):

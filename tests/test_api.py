@@ -101,7 +101,7 @@ def test_objects_that_no_file_has_work_in_workers_evaluations_and_resumed_runs(t
     }
     settings = {"algorithm.bonus": 2.0, "run.eval_episodes": 1}
     run = zpala.train(
-        **given, settings=settings, workers=2, eval_every=400, total_env_steps=400, run_dir=tmp_path / "run"
+        **given, settings=settings, nodes=1, workers=2, eval_every=400, total_env_steps=400, run_dir=tmp_path / "run"
     )
     assert 5.0 in run.metrics()["eval/return"]
     assert run.evaluate(episodes=2).scores[0].mean == 5.0
@@ -124,7 +124,9 @@ def test_callbacks_may_be_objects(tmp_path: Path) -> None:
             if self.after == 0:
                 self.stop()
 
-    run = zpala.train(callbacks=[Stop(after=3), lambda: Stop(after=9)], total_env_steps=10**9, run_dir=tmp_path / "run")
+    run = zpala.train(
+        callbacks=[Stop(after=3), lambda: Stop(after=9)], nodes=1, total_env_steps=10**9, run_dir=tmp_path / "run"
+    )
     assert run.metrics()["updates"][-1] == 3
     assert run.metrics()["custom/left"][-1] == 6, "the second one writes last"
 

@@ -496,7 +496,8 @@ def train(
     Args:
         run_file: A TOML file with settings. With ``resume=True``, the run directory instead.
         nodes: Number of nodes, from 1 to 256. Each node is a process or a job, and they
-            average their models. The default is 1, or with ``resume=True`` the run's number.
+            average their models. By default, zpala plans them for this machine, or starts 4 on Slurm and Ray.
+            A resumed run keeps its number.
         peers: A hosts.txt, instead of ``nodes``. zpala starts one node for each line, over ssh.
         slurm: The options of sbatch, such as "-p cpu -c 16 -t 4:00:00". zpala submits one job for
             each of the ``nodes``.
@@ -550,9 +551,9 @@ def train(
     overrides = as_settings({**(settings or {}), **_options_as_settings(options)})
     nodes = to_builtin_types("nodes", nodes)
     file = None if run_file is None else Path(run_file)
-    default_nodes = 1
+    earlier_nodes = None
     if resume:
-        config, default_nodes = resumed_launch(file, overrides, trust=trust)
+        config, earlier_nodes = resumed_launch(file, overrides, trust=trust)
     else:
         config = load_config(file, overrides)
     machines = RemoteOptions(
@@ -568,7 +569,7 @@ def train(
         cpus=to_builtin_types("cpus", cpus),
         gpus=to_builtin_types("gpus", gpus),
     )
-    chosen = choose_nodes(nodes, machines, config.run.directory if resume else None, default_nodes)
+    chosen = choose_nodes(nodes, machines, config.run.directory if resume else None, earlier_nodes)
     run, status = launch(config, nodes=chosen, resume=resume)
     if status == ExitCode.INTERRUPTED:
         raise KeyboardInterrupt

@@ -72,6 +72,7 @@ def with_zpala(task: Task, seed: int) -> tuple[float, float]:
             env=task.environment,
             algorithm=task.algorithm,
             total_env_steps=task.env_steps,
+            nodes=1,
             seed=seed,
             device="cpu",
             run_dir=f"{folder}/run",

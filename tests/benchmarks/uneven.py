@@ -88,6 +88,7 @@ def train_zpala(settings: Mapping[str, object], calls: Path, seconds: float) -> 
     ):  # the callback has stopped the run; after a failure, too few calls are recorded
         zpala.train(
             env=f"{SIMULATORS}:Uneven",
+            nodes=1,
             env_args={**SLOW_PENDULUM, "calls": str(calls)},
             num_envs=INSTANCES,
             run_dir=calls.with_name("run"),
@@ -150,6 +151,7 @@ def learning(name: str, uneven: bool, seed: int) -> dict[str, object]:
         path = Path(folder, "returns")
         zpala.train(
             env=f"{SIMULATORS}:{task.simulator}",
+            nodes=1,
             env_args={**task.args, "step_s": LEARNING_STEP_S if uneven else 0.0},
             num_envs=INSTANCES,
             workers=INSTANCES if uneven else 0,

@@ -19,13 +19,14 @@ from tests.node.test_run_choice import launch_command, start_run
 from tests.ports import free_ports
 from tests.runs.test_manifest import untrained
 from tests.waiting import LIMIT_S
-from zpala.cluster import action_executor, local_backend, reconciler, restart_policy, timeouts
+from zpala.cluster import action_executor, local_backend, local_planner, reconciler, restart_policy, timeouts
 from zpala.cluster import launch as launching
 from zpala.cluster.launch import choose_nodes, launch
 from zpala.cluster.plan import RemoteOptions
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, ExitCode, NetworkError, RunDirectoryError
+from zpala.node.setup.machine_plan import Machine
 from zpala.runs import directory
 from zpala.runs.directory import ResumeMode, lock
 
@@ -162,6 +163,24 @@ def test_a_restarted_node_does_not_train_alone_after_the_run(tmp_path: Path) -> 
     status, text = start(configure(tmp_path, n0="patient", n1="killed, then late"))
     assert "[n1] the run is over" in text
     assert status == 0
+
+
+def pretend_cores(monkeypatch: pytest.MonkeyPatch, cores: int) -> None:
+    monkeypatch.setattr(local_planner, "this_machine", lambda config: Machine(cores, 0, 10**12))
+
+
+@pytest.mark.parametrize(
+    ("topology", "cores", "nodes"), [("full", 3, 3), ("hypercube", 3, 2), ("ring.edges", 2, 4), ("ring.edges", 8, 4)]
+)
+def test_a_new_run_gets_the_planned_nodes_that_its_topology_allows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, topology: str, cores: int, nodes: int
+) -> None:
+    pretend_cores(monkeypatch, cores)
+    monkeypatch.chdir(tmp_path)
+    Path("ring.edges").write_text("0 1\n1 2\n2 3\n3 0\n")
+    configure(tmp_path, n0=0, n1=0, n2=0, n3=0)
+    run, _ = launch(load_config(None, {"run.directory": "run", "gossip.topology": topology}), nodes=None)
+    assert directory.read_facts(run).nodes == nodes
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,9 @@ def prepare(folder: Path) -> Path:
     shutil.copy(tank.__file__, folder)
     settings = {"environment.num_envs": 2, "algorithm.num_steps": 32, "environment.workers": 0}
     env = f"{folder}/tank.py:Tank"
-    return zpala.train(env=env, algorithm="ppo", total_env_steps=64, run_dir=folder / "old", settings=settings).path
+    return zpala.train(
+        env=env, algorithm="ppo", nodes=1, total_env_steps=64, run_dir=folder / "old", settings=settings
+    ).path
 
 
 def test_the_controller_plays_its_episodes_once_although_the_run_resumes(processes: Processes) -> None:

@@ -115,6 +115,20 @@ class Counts(gymnasium.Env[Any, Any]):
         )
 
 
+class Computes(Counts):
+    def step(self, action: Any) -> Any:
+        end = time.thread_time() + 0.05
+        while time.thread_time() < end:
+            pass
+        return super().step(action)
+
+
+def large() -> Sleeps:
+    env = Sleeps()
+    vars(env)["mesh"] = np.ones(300_000_000, np.uint8)
+    return env
+
+
 def vector(num_envs: int, extra: int = 0) -> gymnasium.vector.SyncVectorEnv:
     return gymnasium.vector.SyncVectorEnv([lambda: Counts(False, "none")] * (num_envs + extra))
 
@@ -190,6 +204,28 @@ def test_only_instances_that_influence_each_other_get_workers(shared: bool, nois
     tried = try_environment(configure("Counts", args={"shared": shared, "noise": noise}))
     assert tried.workers == (2 if shared else 0)
     assert ("influence each other" in tried.reason) == shared
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "args", "computes", "can_share"),
+    [
+        ("Computes", {"shared": False, "noise": "none"}, True, True),
+        ("Computes", {"shared": True, "noise": "none"}, True, False),
+        ("Computes", {"shared": False, "noise": "unseeded"}, True, False),
+        ("Sleeps", {"step_s": 0.05}, False, False),
+    ],
+)
+def test_slow_instances_may_share_a_worker_only_if_they_compute_independently(
+    name: str, args: dict[str, object], computes: bool, can_share: bool
+) -> None:
+    tried = try_environment(configure(name, args=args))
+    assert (tried.workers, tried.simulator.computes, tried.simulator.can_share) == (2, computes, can_share)
+
+
+@pytest.mark.slow
+def test_the_memory_of_an_instance_is_measured() -> None:
+    assert 250_000_000 <= try_environment(configure("large")).simulator.memory_bytes < 500_000_000
 
 
 @pytest.mark.slow

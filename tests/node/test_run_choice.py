@@ -19,7 +19,7 @@ from zpala.cluster.env_preflight import preflight_here
 from zpala.cluster.ssh_launch import changed_settings
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, Error, RunDirectoryError
-from zpala.node.setup.run_choice import Invocation, choose_run, resumed_launch, starts_anew
+from zpala.node.setup.run_choice import Invocation, choose_run, earlier_node_count, resumed_launch, starts_anew
 from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder
 from zpala.runs.directory import (
     UNFETCHED,
@@ -276,3 +276,17 @@ def test_a_launch_on_other_machines_returns_to_a_finished_run_until_it_has_all_f
     )
     (run / UNFETCHED).unlink()
     assert chosen(remote) != run
+
+
+def test_only_a_run_that_continues_keeps_its_number_of_nodes() -> None:
+    def count(again: Invocation, is_seed: bool = False) -> int | None:
+        return earlier_node_count(again.config, again.manifest, is_seed=is_seed)
+
+    start_run(launch_command(3))
+    assert count(launch_command()) == 3
+    assert count(launch_command(algorithm__gamma=0.5)) is None
+    start_run(launch_command(5, run__seed=2), "budget")
+    assert count(launch_command(run__seed=2)) is None
+    assert count(launch_command(run__seed=2), is_seed=True) == 5, "--seeds doesn't repeat a finished seed"
+    start_run(launch_command(6, run__directory="named"))
+    assert count(launch_command(run__directory="named")) == 6

@@ -20,6 +20,7 @@ from tests.runs.evaluations import evaluation_json
 from zpala import Run, load_policy
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
+from zpala.environments.settings import SimulatorProfile
 from zpala.environments.spaces.observations import ObservationEncoder
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.node.callbacks import find_callback
@@ -100,6 +101,8 @@ def test_only_a_change_adds_a_revision(tmp_path: Path) -> None:
     numbers = [add_revision(tmp_path, manifest_with(algorithm__gamma=gamma)).revision for gamma in (0.9, 0.9, 0.5, 0.9)]
     assert numbers == [1, 1, 2, 3]
     assert [manifest.settings["algorithm.gamma"] for manifest in read_revisions(tmp_path)] == [0.9, 0.5, 0.9]
+    measured = manifest_with(algorithm__gamma=0.9).model_copy(update={"simulator": SimulatorProfile(step_s=0.1)})
+    assert add_revision(tmp_path, measured).revision == 3
 
 
 def test_manifests_differ_in_code_and_settings_of_learning_but_not_in_folders(tmp_path: Path) -> None:

@@ -75,8 +75,8 @@ def launch(
             metavar="N",
             min=1,
             max=256,
-            help="Number of nodes on this machine or on Ray, or of jobs with --slurm (default 4, but 1 for sac and dqn "
-            "on this machine; with --resume as before).",
+            help="Number of nodes on this machine or on Ray, or of jobs with --slurm (default: planned for this "
+            "machine, or 4 on Ray and Slurm; a resumed run keeps its number).",
         ),
     ] = None,
     slurm: Annotated[
@@ -210,13 +210,11 @@ def launch(
         from zpala.cluster.launch import launch as launch_nodes
         from zpala.cluster.plan import RemoteOptions
         from zpala.node.setup.run_choice import resumed_launch
-        from zpala.rl.learning.off_policy import ReplaySettings
+    earlier_nodes = None
     if resume:
-        settings, default_nodes = resumed_launch(run_file, overrides, trust=trust)
+        settings, earlier_nodes = resumed_launch(run_file, overrides, trust=trust)
     else:
         settings = load_config(run_file, overrides)
-        # With a replay buffer, every node makes all optimiser steps, so more nodes would only compete for the cores.
-        default_nodes = 1 if isinstance(settings.algorithm, ReplaySettings) and slurm is None and not ray else 4
     machines = RemoteOptions(
         peers,
         python,
@@ -231,7 +229,7 @@ def launch(
         cpus=cpus,
         gpus=gpus,
     )
-    chosen = choose_nodes(nodes, machines, settings.run.directory if resume else None, default_nodes)
+    chosen = choose_nodes(nodes, machines, settings.run.directory if resume else None, earlier_nodes)
     if seed_list is not None:
         status = launch_seeds(settings, seed_list, nodes=chosen, resume=resume, verbose=verbose)
     else:

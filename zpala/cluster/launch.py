@@ -26,6 +26,7 @@ from zpala.cluster.env_preflight import EnvPreflightReport, preflight_as_job, pr
 from zpala.cluster.fork_server_preload import preload_nodes
 from zpala.cluster.launch_display import RunProgressDisplay, zpala_executable
 from zpala.cluster.local_backend import LocalBackend
+from zpala.cluster.local_planner import LocalPlanner
 from zpala.cluster.plan import (
     LaunchPlan,
     RemoteOptions,
@@ -51,7 +52,8 @@ from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ConfigError, Error, ExitCode, RunDirectoryError
 from zpala.gossip.hosts import Host, parse_hosts
 from zpala.node.setup.ignored_settings import advice_on_algorithm
-from zpala.node.setup.run_choice import Invocation, choose_run, has_finished
+from zpala.node.setup.machine_plan import FEW_NODES
+from zpala.node.setup.run_choice import Invocation, choose_run, earlier_node_count, has_finished
 from zpala.node.start import check_wandb
 from zpala.runs import code_snapshot
 from zpala.runs.code_trust import note_as_trusted
@@ -94,16 +96,16 @@ class LaunchResult(NamedTuple):
 
 
 def choose_nodes(
-    nodes: int | None, machines: RemoteOptions, resumed: Path | None, default: int = 1
-) -> int | RemoteOptions:
-    """Returns the options ``machines`` if the run uses other machines, or else the number of local nodes to start.
+    nodes: int | None, machines: RemoteOptions, resumed: Path | None, earlier_nodes: int | None = None
+) -> int | RemoteOptions | None:
+    """Returns the options ``machines`` if the run uses other machines, or else the number of local nodes, if given.
 
-    ``nodes`` is the option -n, and ``resumed`` is the directory of the run to resume. Raises
-    ConfigError if options for different kinds of machines are mixed.
+    ``nodes`` is the option -n. ``resumed`` is the directory of the run to resume, which has ``earlier_nodes`` nodes.
+    Raises ConfigError if options for different kinds of machines are mixed.
     """
     if machines.ray or (resumed is not None and read_facts(resumed).launcher is LaunchMethod.RAY):
         _check_ray_options(machines)
-        return replace(machines, ray=True, actors=nodes or default)
+        return replace(machines, ray=True, actors=nodes or earlier_nodes or FEW_NODES)
     if machines.cpus is not None or machines.gpus is not None:
         raise ConfigError("--cpus and --gpus are the resources of each node on Ray. Add --ray, or leave them out.")
     if machines.slurm is not None or (resumed is not None and facts_of(resumed) is not None):
@@ -113,7 +115,7 @@ def choose_nodes(
                 "each other and your data on the shared disk: leave these options out."
             )
         sbatch_options(machines.slurm or "")
-        return replace(machines, jobs=nodes or default)
+        return replace(machines, jobs=nodes or earlier_nodes or FEW_NODES)
     if machines.dry_run:
         raise ConfigError("--dry-run prints the script of a Slurm job. Add --slurm.")
     if machines.peers is not None or (resumed is not None and is_on_machines(resumed)):
@@ -127,7 +129,7 @@ def choose_nodes(
             "--python, --setup, --export, --data, --no-preflight and --detach are for nodes on other machines. "
             "Name those with --peers hosts.txt, or use --slurm or --ray."
         )
-    return nodes or default
+    return nodes or earlier_nodes
 
 
 def _check_ray_options(machines: RemoteOptions) -> None:
@@ -144,25 +146,25 @@ def _check_ray_options(machines: RemoteOptions) -> None:
 
 
 def launch(
-    config: Config, *, nodes: int | RemoteOptions, resume: bool | None = None, verbose: bool = False
+    config: Config, *, nodes: int | RemoteOptions | None, resume: bool | None = None, verbose: bool = False
 ) -> LaunchResult:
     """Starts the nodes of a run, shows their progress, and waits until all have ended.
 
     It raises ``Error`` only before any node trains. A later failure shows in the exit status.
 
     Args:
-        nodes: The number of nodes on this machine, or the machines that run one each.
+        nodes: The number of nodes on this machine, or the machines that run one each. With None, a new run gets
+            the nodes of ``plan_machine``.
         resume: True resumes the run in ``config.run.directory``, and additional nodes join it.
             False starts a new run. None resumes the last run with the same settings if it is
             unfinished (see ``zpala.node.setup.run_choice``), and otherwise starts a new one.
     """
-    with ExitStack() as reservations:
-        launcher = _Launcher(config, nodes, resume, verbose, reservations)
-        return launcher.run_on_slurm([config])[0] if launcher.is_on_slurm else launcher.run(config)
+    launcher = _Launcher(config, nodes, resume, verbose)
+    return launcher.run_on_slurm([config])[0] if launcher.is_on_slurm else launcher.run(config)
 
 
 def launch_seeds(
-    config: Config, seeds: Sequence[int], *, nodes: int | RemoteOptions, resume: bool | None, verbose: bool
+    config: Config, seeds: Sequence[int], *, nodes: int | RemoteOptions | None, resume: bool | None, verbose: bool
 ) -> int:
     """Launches one run for each of the ``seeds``, and returns the first exit status that isn't 0.
 
@@ -174,13 +176,12 @@ def launch_seeds(
         raise ConfigError("--seeds uses the machines for one run after another. Leave out --detach.")
     parent = config.run.directory
     configs = [config.with_run(seed=seed, directory=parent and parent / f"seed-{seed}") for seed in seeds]
-    with ExitStack() as reservations:
-        launcher = _Launcher(configs[0], nodes, resume, verbose, reservations, has_seeds=True)
-        outcomes = launcher.run_on_slurm(configs) if launcher.is_on_slurm else []
-        for seed_config in configs[len(outcomes) :]:
-            outcomes.append(launcher.run(seed_config))
-            if outcomes[-1].status not in FINISHED_CODES:
-                return outcomes[-1].status
+    launcher = _Launcher(configs[0], nodes, resume, verbose, has_seeds=True)
+    outcomes = launcher.run_on_slurm(configs) if launcher.is_on_slurm else []
+    for seed_config in configs[len(outcomes) :]:
+        outcomes.append(launcher.run(seed_config))
+        if outcomes[-1].status not in FINISHED_CODES:
+            return outcomes[-1].status
     runs = " ".join(shlex.quote(str(outcome.run)) for outcome in outcomes)
     if all(has_finished(outcome.run) for outcome in outcomes):
         print_result(f"\nall seeds: {zpala_executable()} plot {runs} --out seeds.png")
@@ -198,10 +199,9 @@ class _Launcher:
     def __init__(
         self,
         config: Config,
-        nodes: int | RemoteOptions,
+        nodes: int | RemoteOptions | None,
         resume: bool | None,
         verbose: bool,
-        reservations: ExitStack,
         *,
         has_seeds: bool = False,
     ) -> None:
@@ -209,16 +209,14 @@ class _Launcher:
         self._verbose = verbose
         self._has_seeds = has_seeds
         self._machines = machines = nodes if isinstance(nodes, RemoteOptions) else RemoteOptions()
-        self._is_local = isinstance(nodes, int)
+        self._is_local = not isinstance(nodes, RemoteOptions)
+        self._local_nodes = nodes if isinstance(nodes, int) else None
         self.is_on_slurm = machines.jobs > 0
         exported(machines.export)
         _check_node_settings(config, is_local=self._is_local)
-        self._hosts: Sequence[Host]
-        if isinstance(nodes, int):
+        self._hosts: Sequence[Host] = ()  # ``run`` sets them for local nodes.
+        if self._is_local:
             check_wandb(config)
-            ports = enumerate(reservations.enter_context(reserved_ports(nodes)))
-            lines = "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in ports)
-            self._hosts = list(parse_hosts(lines, "hosts.txt"))
         elif self.is_on_slurm:
             check_wandb(config)
             if not machines.dry_run:
@@ -229,7 +227,8 @@ class _Launcher:
                 with progress("connecting to Ray"):
                     connect()
             self._hosts, self._machines = _hosts_and_data(machines, config, resume)
-        load_topology(config.gossip.topology, len(self._hosts))
+        given_nodes = len(self._hosts) or self._local_nodes
+        load_topology(config.gossip.topology, given_nodes or FEW_NODES, or_more=not given_nodes)
         self._preflight: PreflightResult | None = None
         with progress("trying the environment and the network"), _shown_warnings() as self._warned:
             self._findings = self._try(config)
@@ -245,7 +244,8 @@ class _Launcher:
         resume = _RESUME[self._resume]
         if self._is_local:
             preload_nodes()  # The fork server imports PyTorch while the settings are checked.
-            self._preflight, findings = preflight_here(config, resume, len(self._hosts))
+            self._preflight, findings = preflight_here(config, resume, self._local_nodes or 1)
+            self._planner = LocalPlanner(config, self._preflight)
             return findings
         run = config.run.directory
         plan = (find_plan(run) if run is not None else None) or new_plan(Path(), remote=True)
@@ -260,7 +260,7 @@ class _Launcher:
 
     def run(self, config: Config) -> LaunchResult:
         """Launches one run on this machine, on the machines of hosts.txt, or on Ray."""
-        with self._opened(config) as (command, run, display, resume):
+        with self._local_hosts(config), self._opened(config) as (command, run, display, resume):
             is_over = resume and has_finished(run) and not (run / UNFETCHED).exists()
             if self._has_seeds and is_over:
                 display.tell(f"seed {config.run.seed} has finished before, in {run}")
@@ -280,6 +280,25 @@ class _Launcher:
                 watch = ControlLoop(run, children, desired, display)
                 with closing(NodeActionExecutor(children, [ObservedNodeStatus()] * len(children))) as loop:
                     return LaunchResult(run, watch.summarise(watch.run(loop)))
+
+    def _count_local_nodes(self, config: Config) -> int:
+        """Returns the user's number of nodes, or that of the run that continues, or else that of the plan."""
+        nodes = self._local_nodes
+        if nodes is None and self._resume is None:
+            manifest = make_manifest(config, self._planner.workload.spec)
+            nodes = earlier_node_count(config, manifest, is_seed=self._has_seeds)
+        return nodes or self._planner.default_nodes()
+
+    @contextmanager
+    def _local_hosts(self, config: Config) -> Iterator[None]:
+        """Reserves a port for each node, if the run is on this machine."""
+        if not self._is_local:
+            yield
+            return
+        with reserved_ports(self._count_local_nodes(config)) as ports:
+            lines = "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in enumerate(ports))
+            self._hosts = list(parse_hosts(lines, "hosts.txt"))
+            yield
 
     def run_on_slurm(self, configs: Sequence[Config]) -> list[LaunchResult]:
         """Submits the Slurm jobs of one run per entry of ``configs``, and then watches these runs one after another."""

@@ -248,7 +248,8 @@ class NodeConfig(Section):
     threads: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         "auto",
         description="Number of threads of PyTorch and of the Atari emulator. auto: this "
-        "machine's cores (or CPU quota) divided by its nodes, or 1 for vector observations.",
+        "machine's cores (or CPU quota) divided by its nodes, with a2c and nstep_q no more than its environments need, "
+        "or 1 for vector observations.",
     )
     max_memory_mb: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         "auto",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, field_validator
+from pydantic import BaseModel, Field, field_validator
 
 from zpala.settings_base import Section
 from zpala.system.user_code.file_importer import absolute_file, file_label
@@ -13,6 +13,15 @@ from zpala.system.user_code.references import CodeReference
 
 WORKERS_MAX = 500  # Each worker needs two of the 1,023 sockets that ZeroMQ allows.
 ControllerSetting = str | float | list[Any]  # the name of the user's code, or a constant action
+
+
+class SimulatorProfile(BaseModel, frozen=True):
+    """The costs of one environment instance, as far as the preflight check has measured them."""
+
+    step_s: float | None = None  # the mean duration of a step, resets included
+    computes: bool = False  # whether a step keeps a core busy, instead of waiting for another program
+    can_share: bool = False  # whether instances may share a process, so that the cores decide the number of workers
+    memory_bytes: int = 0
 
 
 class EnvironmentConfig(Section):
@@ -61,7 +70,7 @@ class EnvironmentConfig(Section):
     workers: Annotated[int, Field(ge=0, le=WORKERS_MAX)] | Literal["auto"] = Field(
         "auto",
         description="Number of processes that step a node's environments. 0: the node steps them "
-        "itself. auto: one process for each environment if steps are slow.",
+        "itself. auto: if steps are slow, one process for each core, or for each environment if they mostly wait.",
     )
     cores: int | None = Field(
         None,

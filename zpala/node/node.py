@@ -277,7 +277,7 @@ class Node:
         self._announced = None if setup.earlier is None else setup.earlier.path
         self._saver = CheckpointSaver(run, folder, self._capture, self._replay, self._announced)
         self._evaluations = Evaluator(
-            setup.run_config,
+            setup.requested.with_workers(setup.preflight.workers),  # Evaluations don't depend on the cores.
             self._manifest,
             self._directory,
             setup.claim.rank,
@@ -362,7 +362,7 @@ class Node:
             # A GPU chooses actions for one half of the environments while the other half steps.
             # On a CPU, that is slower than one batch. Only Atari games are known to be thread-safe.
             actors=2 if setup.device.type == "cuda" and setup.spec.atari else 1,
-            threads=setup.threads,
+            threads=setup.plan.threads,
             format=setup.preflight.format,
             kept=setup.preflight.take_kept(),
             states=self._simulators.state(),

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import BaseModel
 
 from zpala.config.toml_files import toml_document, toml_tables
+from zpala.environments.settings import SimulatorProfile
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.codec import shortened
 from zpala.runs.directory import FORMAT_VERSION, check_format, package_versions, write_atomically, writing
@@ -90,7 +91,8 @@ class Manifest(BaseModel, frozen=True):
     task: str  # the ``task_checksum``; stored transitions and returns stay valid while it is unchanged
     controller: str = ""  # the checksum of the hand-written controller that a residual policy corrects, or ""
     settings: dict[str, Any]  # by dotted name, including those that are None
-    workers: int = 0  # the number of worker processes, also if the setting is "auto"
+    workers: int = 0  # the number of worker processes that the preflight check has chosen or found in the settings
+    simulator: SimulatorProfile = SimulatorProfile()  # A resumed run is planned with the same measurements.
     spaces: dict[str, str]  # see ``EnvironmentSpec.spaces``
     versions: dict[str, str]  # the versions of Python and packages; zpala's includes a digest of its code
     sources: dict[str, SourceFile]  # the user's files, by a name that is equal on all machines
@@ -206,7 +208,11 @@ def add_revision(node: Path, manifest: Manifest) -> Manifest:
     newest = newest_manifest(node)
     number = 0 if newest is None else newest.revision
     renumbered = manifest.model_copy(update={"revision": number})
-    if newest is not None and newest.to_toml() == renumbered.to_toml():
+    # A new measurement alone is no revision.
+    if (
+        newest is not None
+        and newest.model_copy(update={"simulator": manifest.simulator}).to_toml() == renumbered.to_toml()
+    ):
         return newest
     added = manifest.model_copy(update={"revision": number + 1})
     file = node / _FOLDER / f"{added.revision:06d}.toml"

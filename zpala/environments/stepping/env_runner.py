@@ -111,6 +111,7 @@ class RunnerReply:
     warnings: list[str] = field(default_factory=list)
     answer: Any = None  # the result of ``RunnerRequest.inspect``
     busy_s: float = 0.0
+    cpu_s: float = 0.0
 
     @classmethod
     def empty(cls, job: RunnerSpec) -> RunnerReply:
@@ -182,7 +183,8 @@ class EnvRunner:
             # CPU time is unaffected by other busy processes, but omits blocking.
             # So use wall time if the thread blocked.
             has_waited = resource.getrusage(_THIS_THREAD).ru_nvcsw > waits
-            reply.busy_s = time.perf_counter() - began if has_waited else time.thread_time() - cpu_began
+            reply.cpu_s = time.thread_time() - cpu_began
+            reply.busy_s = time.perf_counter() - began if has_waited else reply.cpu_s
 
     def close(self) -> None:
         self._preflight_calls = None

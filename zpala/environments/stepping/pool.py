@@ -137,6 +137,7 @@ class EnvironmentPool:
     ) -> None:
         self.num_envs = len(seeds)
         self.busy_s = 0.0  # the duration of the last request, measured only in a preflight check
+        self.cpu_s = 0.0  # the part of ``busy_s`` in which the instance's thread has computed
         self._settings = settings
         self._instances = instances
         self._seeds = list(seeds)
@@ -440,6 +441,7 @@ class EnvironmentPool:
         now = self._threads.now()
         first = group.simulators.start
         self.busy_s = reply.busy_s
+        self.cpu_s = reply.cpu_s
         if request.inspect is not None:
             self._answer = reply.answer
         for warning in reply.warnings:

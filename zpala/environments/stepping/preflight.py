@@ -2,14 +2,13 @@
 
 The user's environment runs in a worker, unless the settings rule out workers. When a worker ends, so does
 everything that its environment instance has left behind: programs, ports, licences and global state. A slow
-environment instance is started once, and makes at most two steps.
+environment instance that waits is started once, and makes at most two steps.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any
@@ -31,7 +30,7 @@ from zpala.environments.adapters.instance_identity import (
 )
 from zpala.environments.adapters.loop_env import LoopEnv
 from zpala.environments.name_resolution import AtariGame, resolve
-from zpala.environments.settings import WORKERS_MAX, EnvironmentConfig
+from zpala.environments.settings import WORKERS_MAX, EnvironmentConfig, SimulatorProfile
 from zpala.environments.spaces.storage_format import StorageFormat
 from zpala.environments.stepping.actor_threads import ActorThread
 from zpala.environments.stepping.episodes import Episode
@@ -45,6 +44,7 @@ from zpala.system.user_code.references import CodeReference
 
 # This limit is well above MuJoCo's steps, and above the cost of the messages to a worker.
 SLOW_STEP_S = 0.002
+COMPUTING_SHARE = 0.75  # A simulator computes if it needs a core for this share of its steps' time.
 # A slower start needs workers, because a node otherwise starts its environment instances sequentially.
 SLOW_START_S = 10.0
 STEPS = 200  # The number of steps for which a fast environment is timed.
@@ -53,6 +53,7 @@ CONTROLLER_STEPS = 2  # The number of steps that test the controller if the chec
 FIRST_SEED = 1_000
 WORKERS_ALWAYS = 16  # Lack of memory never limits the workers to fewer than this.
 WORKER_BYTES = 100_000_000  # The memory of a worker without its environment instance, with a margin.
+EMPTY_WORKER_BYTES = 50_000_000  # The memory of such a worker that it doesn't share with other processes.
 
 
 @dataclass(slots=True)
@@ -60,12 +61,13 @@ class PreflightResult:
     """The findings of the short trial of an environment before a run, such as its spaces and number of workers."""
 
     format: StorageFormat
-    workers: int
+    workers: int  # If ``simulator.can_share``, the node's cores may change this number; see ``plan_node``.
     reason: str  # It explains ``workers``, and completes a sentence after "because".
     kept: ActorThread | None = field(default=None, repr=False)  # see ``PoolOptions.kept``
     start_s: float = 0.0  # the time that the environment instance needed to be created and reset
     failure: str = ""  # the error message if the instance crashed in the check's steps
     time_limit: int | None = None  # the maximum episode length, if the settings or a wrapper set one
+    simulator: SimulatorProfile = SimulatorProfile()  # noqa: RUF009 - it is frozen
 
     @property
     def spec(self) -> EnvironmentSpec:
@@ -170,16 +172,18 @@ def try_environment(
         fitting = min(WORKERS_MAX, max(WORKERS_ALWAYS, free_bytes() // nodes // WORKER_BYTES))
         alone: list[NDArray[np.float32]] = []
         is_decided = True
+        if is_vector(settings) and is_shipped(settings) and not settings.worker_count:
+            preflight.simulator = SimulatorProfile(step_s=0.0, computes=True)  # The network takes most of the time.
         if settings.workers == "auto" and is_vector(settings):
             preflight.reason = "a vector environment steps all its environments itself"
         elif settings.workers == "auto":
             try:
-                preflight.reason = _need_for_workers(settings, pool, deterministic, alone)
+                preflight.reason, preflight.simulator = _need_for_workers(settings, pool, deterministic, alone)
             except EnvironmentFailed as error:
                 preflight.failure = str(error)
                 preflight.reason = f"it crashed in the preflight check: {error}"
             preflight.workers = settings.num_envs if preflight.reason else 0
-            is_decided = 0 < preflight.workers <= fitting
+            is_decided = 0 < preflight.workers <= fitting and not preflight.simulator.can_share
         if settings.is_corrected and not (alone or preflight.failure):
             try:
                 for _ in range(CONTROLLER_STEPS):
@@ -188,6 +192,8 @@ def try_environment(
                 preflight.failure = str(error)
         if not preflight.failure:
             preflight.time_limit = settings.max_episode_steps or pool.inspect(time_limit_of)
+            memory_bytes = pool.inspect(_memory_of_instance) if pool.uses_workers else 0
+            preflight.simulator = preflight.simulator.model_copy(update={"memory_bytes": memory_bytes})
         if is_decided:
             # An instance can't be reused if it has a temporary ``Instance`` folder, or if the run is deterministic:
             # the check's steps would change the result.
@@ -196,16 +202,18 @@ def try_environment(
                 preflight.kept = pool.release()
             return preflight
 
-    # Several environment instances would share a process, because they are fast or memory is short.
-    if not is_shipped(settings) and (obstacle := _obstacle_to_sharing(settings, first_index, alone)):
+    # Several environment instances would share a process, because they are fast, or cores or memory are short.
+    is_optional = 0 < preflight.workers <= fitting
+    if not is_shipped(settings) and (obstacle := _obstacle_to_sharing(settings, first_index, alone, is_optional)):
         if settings.num_envs > WORKERS_MAX:
             raise ConfigError(
                 f"environment.num_envs: each environment needs a worker, because {obstacle}. Use "
                 f"at most {WORKERS_MAX}, and more nodes."
             )
-        return replace(preflight, workers=settings.num_envs, reason=obstacle)
+        simulator = preflight.simulator.model_copy(update={"can_share": False})
+        return replace(preflight, workers=settings.num_envs, reason=obstacle, simulator=simulator)
     if preflight.workers:
-        return replace(preflight, workers=fitting)
+        return replace(preflight, workers=min(preflight.workers, fitting))
     if deterministic:
         return replace(preflight, reason="a deterministic run doesn't depend on a measured speed")
     return replace(preflight, reason=f"a step takes less than {1000 * SLOW_STEP_S:g} ms")
@@ -213,38 +221,49 @@ def try_environment(
 
 def _need_for_workers(
     settings: EnvironmentConfig, pool: EnvironmentPool, deterministic: bool, results: list[NDArray[np.float32]]
-) -> str:
-    """Returns the reason why the environment needs worker processes, such as slow steps, or "" if it doesn't.
+) -> tuple[str, SimulatorProfile]:
+    """Returns the reason why the environment needs worker processes, or "" if it doesn't, and the cost of its steps.
 
     It may make random steps, and appends each step's ``first_results`` to ``results``.
     """
     if takes_instance(settings.id):
-        return f"the environment takes {PARAMETER}, so it holds resources of its own"
+        return f"the environment takes {PARAMETER}, so it holds resources of its own", SimulatorProfile()
     if settings.cores is not None:
-        return f"each simulator uses {settings.cores} core(s)"
+        return f"each simulator uses {settings.cores} core(s)", SimulatorProfile(computes=True)
     if pool.busy_s > SLOW_START_S and not deterministic:
-        return f"the environment needs {pool.busy_s:.0f} s to start"
+        return f"the environment needs {pool.busy_s:.0f} s to start", SimulatorProfile()
     durations = []
+    cpu_times = []
     has_ended = False
     for episodes in islice(random_steps(pool), STEPS):
         results.append(first_results(pool))
         durations.append(pool.busy_s)
+        cpu_times.append(pool.cpu_s)
         has_ended = has_ended or bool(episodes)
         # The longest call doesn't count, because an environment instance may load or compile something once.
         if sum(durations) - max(durations) > STEPS * SLOW_STEP_S:
             break
     else:
         if not has_ended:
-            durations.append(pool.inspect(_seconds_of_reset))
-            durations.append(pool.inspect(_seconds_of_reset))
+            for _ in range(2):
+                pool.inspect(_reset)
+                durations.append(pool.busy_s)
+                cpu_times.append(pool.cpu_s)
     step_s = (sum(durations) - max(durations)) / (len(durations) - 1)
-    if step_s > SLOW_STEP_S and not deterministic:
-        return f"a step takes about {1000 * step_s:,.0f} ms, resets included"
+    cpu_s = (sum(cpu_times) - max(cpu_times)) / (len(cpu_times) - 1)
+    measured = SimulatorProfile(step_s=step_s, computes=cpu_s >= COMPUTING_SHARE * step_s)
     if pool.inspect(_runs_its_own_loop):
-        return "the simulator runs its own loop, which only the end of its process can interrupt"
+        return "the simulator runs its own loop, which only the end of its process can interrupt", measured
     if pool.uses_workers and pool.inspect(_has_programs):
-        return "the environment starts other programs, which end with its worker"
-    return ""
+        return "the environment starts other programs, which end with its worker", measured
+    if deterministic:
+        return "", SimulatorProfile()
+    shareable = measured.model_copy(update={"can_share": True})
+    if step_s <= SLOW_STEP_S:
+        return "", shareable
+    # Instances that wait need no core, so each keeps a worker.
+    reason = f"a step takes about {1000 * step_s:,.0f} ms, resets included"
+    return reason, shareable if measured.computes and settings.num_envs > 1 else measured
 
 
 def time_limit_of(simulator: EnvAdapter) -> int | None:
@@ -253,10 +272,15 @@ def time_limit_of(simulator: EnvAdapter) -> int | None:
     return min((int(vars(wrapper)["_max_episode_steps"]) for wrapper in wrappers), default=None)
 
 
-def _seconds_of_reset(simulator: EnvAdapter) -> float:
-    began = time.perf_counter()
+def _reset(simulator: EnvAdapter) -> None:
     simulator.reset()
-    return time.perf_counter() - began
+
+
+def _memory_of_instance(simulator: EnvAdapter) -> int:
+    """Returns the bytes that only this worker has, beyond those of an empty one, or 0 if the system hides them."""
+    with suppress(psutil.Error, OSError):
+        return max(0, int(psutil.Process().memory_full_info().uss) - EMPTY_WORKER_BYTES)
+    return 0
 
 
 def _runs_its_own_loop(simulator: EnvAdapter) -> bool:
@@ -267,12 +291,15 @@ def _has_programs(simulator: EnvAdapter) -> bool:
     return bool(psutil.Process().children())
 
 
-def _obstacle_to_sharing(settings: EnvironmentConfig, first_index: int, alone: list[NDArray[np.float32]]) -> str:
+def _obstacle_to_sharing(
+    settings: EnvironmentConfig, first_index: int, alone: list[NDArray[np.float32]], is_optional: bool
+) -> str:
     """Returns why two environment instances can't share a thread of one process, or "" if they can.
 
     ``alone`` is the first instance's trajectory in a solo run; if it is empty, a solo run is made here. The instance
     must reproduce that trajectory beside a second instance. Only values that are reproducible in a solo run are
-    compared, because the others may be noise.
+    compared, because the others may be noise. If sharing ``is_optional``, noise is an obstacle, too, because it could
+    hide an influence.
     """
     alone = alone[:COMPARED_STEPS]
     steps = len(alone) or 2
@@ -286,6 +313,8 @@ def _obstacle_to_sharing(settings: EnvironmentConfig, first_index: int, alone: l
         together = play(2)
         expected: Any = np.array(alone) if alone else play(1)
         differs = together != expected
+        if differs.any() and is_optional:
+            return "it is slow, and gave other results beside a second environment in its process"
         if differs.any():
             differs &= (play(1) == expected).all(axis=0)
     except (ConfigError, EnvironmentFailed) as error:

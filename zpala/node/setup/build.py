@@ -160,6 +160,16 @@ def _build_network(config: Config, spec: EnvironmentSpec, device: torch.device) 
     return network
 
 
+def replay_bytes(config: Config, spec: EnvironmentSpec) -> int:
+    """Returns the memory of a node's full replay buffer, or 0 if the algorithm has none."""
+    settings = config.algorithm
+    if not isinstance(settings, ReplaySettings):
+        return 0
+    if why_no_log_replay(config, spec):
+        return bytes_needed(spec, settings.capacity, spec.num_slots(config.environment.num_envs))
+    return log_replay_bytes(spec, settings.capacity)
+
+
 def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, available: int) -> None:
     """Raises ConfigError if a replay buffer exceeds this node's share of ``available`` bytes, or is too small."""
     settings = config.algorithm
@@ -176,10 +186,7 @@ def check_memory(config: Config, spec: EnvironmentSpec, nodes_here: int, availab
     limit_mb = config.node.max_memory_mb
     share = limit_mb * 1_000_000 if isinstance(limit_mb, int) else int(STOP_SHARE * available / nodes_here)
     allowed = max(0, share - NODE_BYTES)
-    if why_no_log_replay(config, spec):
-        needed = bytes_needed(spec, settings.capacity, slots)
-    else:
-        needed = log_replay_bytes(spec, settings.capacity)
+    needed = replay_bytes(config, spec)
     if needed > allowed:
         # The memory is nearly proportional to the capacity.
         raise ConfigError(

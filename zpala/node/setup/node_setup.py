@@ -20,7 +20,7 @@ from zpala.environments.stepping.preflight import WORKER_BYTES, PreflightResult
 from zpala.errors import ConfigError, Error
 from zpala.gossip.hosts import HostList
 from zpala.node.callbacks import CallbackRunner
-from zpala.node.loop.node_count_scaling import describe_scaling, own_environments
+from zpala.node.loop.node_count_scaling import describe_scaling
 from zpala.node.reporting.liveness_probe import LivenessProbe
 from zpala.node.setup.build import NODE_BYTES, check_memory, create_algorithm, describe_controller
 from zpala.node.setup.experience_log import read_earlier_runs
@@ -30,7 +30,8 @@ from zpala.node.setup.ignored_settings import (
     describe_flattened_images,
     warn_of_ignored_settings,
 )
-from zpala.node.setup.preflight import check_environment, given_environments, inherited_preflights
+from zpala.node.setup.machine_plan import Workload, plan_node
+from zpala.node.setup.preflight import check_environment, inherited_preflights
 from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
 from zpala.node.setup.run_choice import Invocation, choose_run, known_nodes, starts_anew
 from zpala.node.signals_and_exit import ShutdownHandler
@@ -100,14 +101,17 @@ class NodeSetup:
         nodes_here = 1 if has_own_allocation else max(1, len(local_ranks))
         cores = share_of_cores(nodes_here)
 
-        # Run the preflight check, and decide the numbers of workers and environments.
+        # Run the preflight check, and decide the numbers of environments, threads and workers.
         self.preflight = self._check_environment(resume, nodes_here)
         stack.callback(self.preflight.close)
         self.spec = self.preflight.spec
-        self.run_config = config.with_workers(self.preflight.workers)
-        num_envs = given_environments(config, self.host.num_envs, nodes_here)
-        num_envs = num_envs or own_environments(self.run_config, self.spec, nodes, cores)
-        self.config = self.run_config.with_num_envs(num_envs)  # the settings of this node
+        self._workload = Workload(config, self.spec, self.preflight.workers, self.preflight.simulator)
+        self.plan = plan_node(self._workload, cores, nodes, self.host.num_envs)
+        # Several threads help only if idle threads sleep; see ``prepare_import``.
+        if config.node.threads == "auto" and os.environ.get("OMP_WAIT_POLICY", "").upper() != "PASSIVE":
+            self.plan = self.plan._replace(threads=1)
+        self.run_config = config.with_workers(self.plan.workers)
+        self.config = self.run_config.with_num_envs(self.plan.environments)  # the settings of this node
 
         # Prepare the process, and build the network.
         position = sum(rank < self.claim.rank for rank in local_ranks)
@@ -119,14 +123,15 @@ class NodeSetup:
         # Other nodes on this machine may already have taken their share of the memory.
         available = min(total_bytes(), nodes_here * free_bytes())
         check_memory(self.config, self.spec, nodes_here, available)
-        self.threads = self._choose_threads(cores)
-        prepare_process(self.threads, deterministic=config.run.deterministic)
+        prepare_process(self.plan.threads, deterministic=config.run.deterministic)
         self.callbacks = CallbackRunner(config.run.callbacks)
         self.algorithm = create_algorithm(self.config, self.spec, self.claim.rank, self.device, self.interrupted)
 
         # Find the run, and the checkpoint or the weights that the node starts from.
         manifest = make_manifest(config, self.spec)
-        self.manifest = manifest.model_copy(update={"workers": self.preflight.workers})
+        self.manifest = manifest.model_copy(
+            update={"workers": self.preflight.workers, "simulator": self.preflight.simulator}
+        )
         self.run = choose_run(Invocation(config, manifest, peers.text, self.host.name), resume)
         self.starts_anew = starts_anew(self.run, self.host.name, resume)
         self.resume = self._decide_resume(resume)
@@ -143,7 +148,7 @@ class NodeSetup:
                 trained.compare(manifest, config.run.init_parts)
         self.imported = read_earlier_runs(config, self.preflight.format, manifest.task) if is_new else deque()
         self.earlier = find_checkpoint(self.run, self.host.name, self.resume)
-        if not self.preflight.workers:
+        if not self.plan.workers:
             stop_fork_server()  # Only the preflight check needed the fork server.
 
     def interrupted(self) -> bool:
@@ -172,7 +177,7 @@ class NodeSetup:
         if self.peers.rendezvous_client is not None:
             where = f"{platform.node()} ({', '.join(host.addresses)}), port {host.port}"
         text = "%s: %s, %s, %s, %d thread(s), in %s"
-        _log.info(text, name, where, spec.id, self.device, self.threads, self.run)
+        _log.info(text, name, where, spec.id, self.device, self.plan.threads, self.run)
         if reason := self._device_choice.why_no_gpu:
             level = logging.WARNING if self._device_choice.has_failed else logging.INFO
             _log.log(level, "training on the CPU, because %s", reason)
@@ -187,8 +192,9 @@ class NodeSetup:
         _log.info("%s: observations: %s; network: %s", name, spec.observation(), network.describe())
         for line in describe_flattened_images(requested, spec):
             _log.info("%s: %s", name, line)
-        if requested.environment.workers == "auto" and self.preflight.workers:
-            _log.info("%s: workers = %d, because %s", name, self.preflight.workers, self.preflight.reason)
+        if requested.environment.workers == "auto" and self.plan.workers:
+            reason = self.preflight.reason if self.preflight.workers else "the node has cores for them"
+            _log.info("%s: workers = %d, because %s", name, self.plan.started_workers, reason)
         for line in [*describe_atari(requested.environment), *describe_controller(requested)]:
             _log.info("%s: %s", name, line)
         if isinstance(self.claim.key, Token):
@@ -224,14 +230,6 @@ class NodeSetup:
             peers_have_stepped=self.peers_have_stepped,
         )
 
-    def _choose_threads(self, cores: int) -> int:
-        if self.config.node.threads != "auto":
-            return self.config.node.threads
-        # Several threads help only networks for images, and only if idle threads sleep; see
-        # ``prepare_import``.
-        idle_threads_sleep = os.environ.get("OMP_WAIT_POLICY", "").upper() == "PASSIVE"
-        return cores if self.spec.images and idle_threads_sleep else 1
-
     def _decide_resume(self, resume: ResumeMode) -> ResumeMode:
         """Resolves ``--resume unfinished``: the node resumes (``AUTO``) only if it has a directory in the run."""
         if resume is not ResumeMode.UNFINISHED:
@@ -245,13 +243,13 @@ class NodeSetup:
     def _log_allocation(self, cores: int) -> None:
         """Logs the resources of the node's Slurm job, and warns in one line about those that are insufficient."""
         settings = self.config.environment
-        workers = self.preflight.workers
+        workers = self.plan.started_workers
         needed_mb = (NODE_BYTES + workers * WORKER_BYTES) // 2**20
         memory_mb = total_bytes() // 2**20
         is_idle = self.config.node.device == "auto" and lacks_gpu() and torch.cuda.device_count()
         _log.info("Slurm has allocated %d core(s) and %d MB", cores, memory_mb)
         lacking = []
-        simulators = min(workers, settings.num_envs)
+        simulators = min(self.preflight.workers, settings.num_envs)
         if cores < (needed := simulators * (settings.cores or 1)):
             lacking.append(f"{cores} core(s) for {simulators} simulator(s) (-c {needed})")
         if memory_mb < needed_mb:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from zpala.config.sections import Config
-from zpala.environments.adapters.create import is_vector
 from zpala.environments.adapters.instance_identity import BLOCK, TRAINING_MAX
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.preflight import PreflightResult, find_format, try_environment
 from zpala.errors import ConfigError
+from zpala.node.setup.machine_plan import given_environments
 from zpala.node.setup.run_choice import earlier_manifest
 from zpala.runs.directory import ResumeMode
 from zpala.system.process_tuning import share_of_cores
@@ -17,16 +17,6 @@ from zpala.system.user_code.imports import load
 
 # A launcher stores its preflight result here, so that the node in this process needn't repeat the check.
 inherited_preflights: list[PreflightResult] = []
-
-
-def given_environments(config: Config, in_hosts: int | None, nodes_here: int) -> int | None:
-    """Returns this node's number of environments, if a setting, hosts.txt or the CPU count fixes it, or else None."""
-    settings = config.environment
-    given = config.node.num_envs or in_hosts
-    # The result of a deterministic run must not depend on the machine.
-    if given or settings.cores is None or config.run.deterministic or is_vector(settings):
-        return given
-    return settings.fitting(share_of_cores(nodes_here))
 
 
 def check_environment(
@@ -41,9 +31,9 @@ def check_environment(
 ) -> PreflightResult:
     """Runs the preflight check of the environment, and returns its spaces and the number of workers.
 
-    A run that resumes keeps its number of workers, and waits for an environment that fails to start. ``num_envs`` is
-    the number on the node's line of hosts.txt. With ``keep``, this process will train, and reuses the environment
-    instance of the check.
+    A run that resumes keeps the findings of its first check, and waits for an environment that fails to start.
+    ``num_envs`` is the number on the node's line of hosts.txt. With ``keep``, this process will train, and reuses the
+    environment instance of the check.
     """
     for name in config.environment.controller_names:  # The manifest sees a controller's imports only once it is loaded.
         try:
@@ -51,7 +41,7 @@ def check_environment(
         except ConfigError as error:
             raise ConfigError(f"controller {config.environment.controller_label}: {error}") from error
     earlier = earlier_manifest(config, resume)
-    own_envs = given_environments(config, num_envs, nodes_here)
+    own_envs = given_environments(config, num_envs, share_of_cores(nodes_here))
     if own_envs is not None:
         config = config.with_num_envs(own_envs)
     settings = config.environment
@@ -64,6 +54,7 @@ def check_environment(
     )
     if earlier is not None and is_decided:
         settings = config.with_workers(earlier.workers).environment
+        keep = keep and not earlier.simulator.can_share  # The check's worker has room for only one instance.
 
     def has_worked() -> bool:
         return earlier is not None or peers_have_stepped()
@@ -76,8 +67,9 @@ def check_environment(
         nodes=nodes_here,
         has_worked=has_worked,
     )
-    if is_decided:
-        preflight.reason = "the run began with this number"
+    if earlier is not None and is_decided:
+        preflight.reason = "the run began with workers" if earlier.workers else "the run began without workers"
+        preflight.simulator = earlier.simulator
     if config.run.eval_args:
         settings = config.with_workers(preflight.workers).environment.with_args(config.run.eval_args)
         _check_evaluation(settings, preflight, rank, has_worked)

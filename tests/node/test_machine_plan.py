@@ -1,0 +1,167 @@
+"""The plans of machines with 2 to 128 cores."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+import pytest
+import torch
+
+from tests.environments.pools import environment_spec
+from zpala.config.precedence import load_config
+from zpala.environments.settings import SimulatorProfile
+from zpala.node.setup.build import create_algorithm
+from zpala.node.setup.machine_facts import learning_of, this_machine
+from zpala.node.setup.machine_plan import (
+    Learning,
+    Machine,
+    MachinePlan,
+    Workload,
+    memory_needed,
+    plan_machine,
+    plan_node,
+)
+
+GB = 10**9
+BREAKOUT = {"environment.id": "ALE/Breakout-v5"}
+PPO = {"algorithm.name": "ppo"}
+SAC = {"preset": "sac-simulator"}
+VECTOR = SimulatorProfile(step_s=0.0, computes=True)
+ONE_MS = SimulatorProfile(step_s=0.001, computes=True, can_share=True)
+COMPUTES = SimulatorProfile(step_s=0.05, computes=True, can_share=True)
+WAITS = SimulatorProfile(step_s=0.05)
+# The settings, and the preflight check's workers and profile.
+TASKS: dict[str, tuple[dict[str, Any], int, SimulatorProfile]] = {
+    "breakout": (BREAKOUT, 0, VECTOR),
+    "dqn, atari": ({"preset": "dqn-atari"}, 0, VECTOR),
+    "a2c, cartpole": ({}, 0, VECTOR),
+    "ppo, cartpole": (PPO, 0, VECTOR),
+    "a2c, 1 ms": ({}, 0, ONE_MS),
+    "ppo, 1 ms": (PPO, 0, ONE_MS),
+    "sac, 1 ms": (SAC, 0, ONE_MS),
+    "a2c, computes": ({}, 16, COMPUTES),
+    "ppo, computes": (PPO, 16, COMPUTES),
+    "a2c, waits": ({}, 16, WAITS),
+    "ppo, waits": (PPO, 16, WAITS),
+}
+MACHINES = [Machine(cores, gpus, 4 * cores * GB) for cores, gpus in [(2, 0), (8, 0), (32, 0), (128, 0)]]
+MACHINES += [Machine(cores, gpus, 4 * cores * GB) for cores, gpus in [(8, 1), (32, 1), (128, 4)]]
+# Nodes, and each node's threads and workers, on each of the ``MACHINES``.
+PLANS = {
+    "breakout": "1 2 0 | 4 2 0 | 16 2 0 | 16 8 0 | 4 2 0 | 4 8 0 | 16 8 0",
+    "dqn, atari": "1 2 0 | 4 2 0 | 16 2 0 | 16 8 0 | 4 2 0 | 4 8 0 | 16 8 0",
+    "a2c, cartpole": "2 1 0 | 8 1 0 | 16 1 0 | 16 1 0 | 4 1 0 | 4 1 0 | 16 1 0",
+    "ppo, cartpole": "1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0",
+    "a2c, 1 ms": "2 1 0 | 8 1 0 | 16 1 0 | 16 1 8 | 4 1 0 | 4 1 8 | 16 1 8",
+    "ppo, 1 ms": "2 1 0 | 4 1 0 | 4 1 8 | 4 1 16 | 4 1 0 | 4 1 8 | 4 1 16",
+    "sac, 1 ms": "1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0",
+    "a2c, computes": "1 1 2 | 2 1 4 | 8 1 4 | 16 1 8 | 2 1 4 | 4 1 8 | 16 1 8",
+    "ppo, computes": "1 1 2 | 2 1 4 | 4 1 8 | 4 1 16 | 2 1 4 | 4 1 8 | 4 1 16",
+    "a2c, waits": "4 1 16 | 4 1 16 | 4 1 16 | 8 1 16 | 4 1 16 | 4 1 16 | 8 1 16",
+    "ppo, waits": "4 1 16 | 4 1 16 | 4 1 16 | 4 1 16 | 4 1 16 | 4 1 16 | 4 1 16",
+}
+LARGE = Machine(32, 0, 128 * GB)
+
+spec_of = cache(environment_spec)  # Loading a game takes much longer than a case.
+
+
+def workload_of(task: str, settings: dict[str, Any] | None = None) -> Workload:
+    own_settings, workers, simulator = TASKS[task]
+    config = load_config(None, {**own_settings, **(settings or {})})
+    return Workload(config, spec_of(config.environment.id), workers, simulator)
+
+
+def learning_on(machine: Machine, workload: Workload) -> Learning:
+    algorithm = create_algorithm(workload.config, workload.spec, 0, torch.device("cpu"))
+    return learning_of(workload.config, workload.spec, algorithm, machine)
+
+
+def plan_of(workload: Workload, machine: Machine = LARGE, nodes: int | None = None) -> MachinePlan:
+    return plan_machine(machine, workload, learning_on(machine, workload), nodes)
+
+
+@pytest.mark.parametrize("task", TASKS)
+def test_the_plans_of_small_and_large_machines(task: str) -> None:
+    plans = [plan_of(workload_of(task), machine) for machine in MACHINES]
+    assert " | ".join(f"{plan.nodes} {plan.node.threads} {plan.node.started_workers}" for plan in plans) == PLANS[task]
+
+
+@pytest.mark.parametrize("task", TASKS)
+@pytest.mark.parametrize("gpus", [0, 2])
+def test_no_plan_exceeds_the_memory_or_computes_on_more_cores_than_there_are(task: str, gpus: int) -> None:
+    workload = workload_of(task)
+    learning = learning_on(Machine(1, gpus, 0), workload)
+    for cores in range(1, 130):
+        for memory_gb in (8, 24, 256):
+            machine = Machine(cores, gpus, memory_gb * GB)
+            plan = plan_machine(machine, workload, learning)
+            assert memory_needed(plan, machine, workload, learning) < machine.memory_bytes
+            if workload.simulator.computes:  # A node's threads and its workers take turns.
+                assert plan.nodes * max(plan.node.threads, plan.node.started_workers) <= cores
+
+
+def test_sixteen_nodes_of_pala_play_four_games_each() -> None:
+    assert plan_of(workload_of("breakout")).node.environments == 4
+
+
+@pytest.mark.parametrize("algorithm", ["a2c", "nstep_q", "ppo", "dqn"])
+@pytest.mark.parametrize("budget", [5_000, 450_000, 10**7])
+def test_a_step_of_a_millisecond_gets_half_of_the_cores(algorithm: str, budget: int) -> None:
+    plan = plan_of(workload_of("a2c, 1 ms", {"algorithm.name": algorithm, "run.total_env_steps": budget}))
+    assert plan.nodes * max(1, plan.node.started_workers) >= 16 or "update" in plan.limit
+
+
+@pytest.mark.parametrize(
+    ("task", "settings", "nodes", "named"),
+    [
+        ("ppo, cartpole", {}, 1, "update"),
+        ("sac, 1 ms", {}, 1, "update"),
+        ("ppo, 1 ms", {"network.hidden_sizes": [1024, 1024]}, 1, "update"),
+        ("ppo, computes", {}, 4, "--num-envs"),
+        ("breakout", {"preset": "gala"}, 4, "learning rate"),
+        ("a2c, cartpole", {}, 16, "16 nodes"),
+        ("a2c, cartpole", {"run.total_env_steps": 300_000}, 4, "--total-env-steps"),
+        ("a2c, cartpole", {"run.deterministic": True}, 1, "deterministic"),
+        ("a2c, cartpole", {"gossip.enabled": False}, 1, "gossip.enabled"),
+        ("dqn, atari", {"algorithm.capacity": 2_000_000}, 4, "memory"),
+    ],
+)
+def test_a_plan_names_its_limit(task: str, settings: dict[str, Any], nodes: int, named: str) -> None:
+    plan = plan_of(workload_of(task, settings))
+    assert plan.nodes == nodes
+    assert named in plan.limit
+
+
+def test_large_simulators_get_fewer_nodes() -> None:
+    workload = workload_of("a2c, waits")._replace(simulator=WAITS.model_copy(update={"memory_bytes": 3 * GB}))
+    assert plan_of(workload).nodes == 2
+
+
+@pytest.mark.parametrize("simulator", [ONE_MS.model_copy(update={"computes": False}), SimulatorProfile()])
+def test_a_simulator_that_may_wait_without_workers_gets_four_nodes_on_two_cores(simulator: SimulatorProfile) -> None:
+    workload = workload_of("a2c, 1 ms", {"run.total_env_steps": 5000})._replace(simulator=simulator)
+    assert plan_of(workload, MACHINES[0]).nodes == 4
+
+
+@pytest.mark.parametrize(("cores", "nodes", "environments"), [(2, 1, 1), (8, 1, 2), (96, 2, 12)])
+def test_simulators_with_several_cores_fill_the_machine(cores: int, nodes: int, environments: int) -> None:
+    workload = workload_of("ppo, waits", {"environment.cores": 4})._replace(simulator=SimulatorProfile(computes=True))
+    workload = workload._replace(config=workload.config.with_workers(16))
+    plan = plan_of(workload, Machine(cores, 0, 128 * GB))
+    assert (plan.nodes, plan.node.environments) == (nodes, environments)
+
+
+def test_the_users_numbers_win() -> None:
+    workload = workload_of("breakout", {"node.threads": 5, "node.num_envs": 3})
+    assert plan_of(workload, nodes=20) == (20, (3, 5, 0), "")
+    assert plan_of(workload).nodes == 6, "the nodes have room for their threads"
+    assert plan_node(workload_of("breakout"), cores=2, run_nodes=16, in_hosts=9).environments == 9
+    given_workers = workload_of("ppo, waits", {"environment.workers": 7})._replace(workers=7)
+    assert plan_of(given_workers, MACHINES[0]).node.workers == 7
+
+
+@pytest.mark.parametrize(("device", "gpus"), [("auto", 3), ("cuda", 3), ("cuda:1", 1), ("cpu", 0)])
+def test_the_device_setting_limits_the_gpus(monkeypatch: pytest.MonkeyPatch, device: str, gpus: int) -> None:
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 3)
+    assert this_machine(load_config(None, {"node.device": device})).gpus == gpus

@@ -1,0 +1,207 @@
+"""Plans a machine: its number of nodes, and each node's environments, threads and workers.
+
+The plan aims at the shortest time to a return. In a node, acting, simulating and learning take turns, so many small
+nodes use the cores better than a large one. The thresholds are coarse, so that the same command gives the same plan.
+The functions only calculate; ``machine_facts.py`` gathers their arguments.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from zpala.config.sections import Config
+from zpala.environments.adapters.create import is_vector
+from zpala.environments.settings import SimulatorProfile
+from zpala.environments.stepping.preflight import EMPTY_WORKER_BYTES
+from zpala.experience.strategies.own_rollouts import OwnRollouts
+from zpala.experience.strategies.shared_batch import SharedBatch
+from zpala.experience.strategies.strategy import Strategy
+from zpala.node.loop.node_count_scaling import own_environments, scales_with_nodes
+from zpala.node.setup.build import NODE_BYTES
+from zpala.rl.algorithm_lookup import find_algorithm
+from zpala.rl.spec import EnvironmentSpec
+from zpala.system.memory import STOP_SHARE
+
+NODES_MAX = 16  # On Atari, 32 nodes saved little time over 16.
+# Simulators that wait, or whose cost is unknown, get this many nodes. It is also the limit for a shared batch, because
+# PPO learned some tasks worse with more than 64 simulators.
+FEW_NODES = 4
+NODES_PER_GPU = 4
+CUDA_BYTES = 2_000_000_000  # the main memory that CUDA's libraries take in each node
+ENV_STEPS_PER_NODE = 50_000  # With a smaller share of the budget, a node makes too few updates.
+# From this duration of a step, workers are faster than the node itself, if they have ``WORKERS_MIN`` cores.
+WORKER_STEP_S = 0.0005
+WORKERS_MIN = 3
+WORKERS_PER_NODE = 4  # A node handles the messages of its workers in one process, so it can keep only few busy.
+THREADS_PER_NODE = 2  # With images, a second thread gains about as much as a second node, and needs no memory.
+BUSY_THREADS_MAX = 3  # By Amdahl's law, a node of A2C on Atari keeps about this many cores busy, with any threads.
+
+
+class Machine(NamedTuple):
+    """The resources that the nodes of one machine, container or job share."""
+
+    cores: int
+    gpus: int
+    memory_bytes: int
+
+
+class Workload(NamedTuple):
+    """A run's settings as the user gave them, and the findings of its preflight check."""
+
+    config: Config
+    spec: EnvironmentSpec
+    workers: int  # see ``PreflightResult``
+    simulator: SimulatorProfile
+
+
+class Learning(NamedTuple):
+    """The strategy of a run, and the costs of its updates for one node."""
+
+    strategy: type[Strategy]
+    update_s: float  # per env_step
+    replay_bytes: int = 0
+
+
+class NodePlan(NamedTuple):
+    """A node's numbers of environments, PyTorch threads and worker processes."""
+
+    environments: int
+    threads: int
+    workers: int  # A node starts at most one for each environment.
+
+    @property
+    def started_workers(self) -> int:
+        return min(self.workers, self.environments)
+
+
+class MachinePlan(NamedTuple):
+    """The nodes of a machine."""
+
+    nodes: int
+    node: NodePlan
+    limit: str  # It says why the default has no more nodes, and follows "because". It is "" if the cores decide.
+
+
+def plan_machine(machine: Machine, workload: Workload, learning: Learning, nodes: int | None = None) -> MachinePlan:
+    """Plans a run on one machine. ``nodes`` is the user's number of nodes, if there is one."""
+
+    def plan(count: int, limit: str) -> MachinePlan:
+        return MachinePlan(count, plan_node(workload, max(1, machine.cores // count), count), limit)
+
+    if nodes is not None:
+        return plan(nodes, "")
+    limits = [(_nodes_for_cores(machine.cores, workload), ""), *_limits(machine, workload, learning)]
+    best = plan(*min(limits, key=lambda limit: limit[0]))
+    while best.nodes > 1 and memory_needed(best, machine, workload, learning) > STOP_SHARE * machine.memory_bytes:
+        best = plan(_power_of_two(best.nodes - 1), "more nodes would not fit into the free memory")
+    return best
+
+
+def plan_node(workload: Workload, cores: int, run_nodes: int, in_hosts: int | None = None) -> NodePlan:
+    """Plans one of a run's ``run_nodes`` nodes, which has ``cores`` cores. ``in_hosts`` is its ``envs=N``."""
+    config, spec, workers, simulator = workload
+    given_envs = given_environments(config, in_hosts, cores)
+    parallel = min(cores, given_envs or config.environment.num_envs)
+    if simulator.can_share and workers:
+        workers = min(workers, cores)
+    elif simulator.can_share and _is_slow(workload) and parallel >= WORKERS_MIN and not spec.images:
+        workers = parallel
+    environments = given_envs or own_environments(config.with_workers(workers), spec, run_nodes, cores)
+    if config.node.threads != "auto":
+        return NodePlan(environments, config.node.threads, workers)
+    threads = cores if spec.images else 1
+    if _has_small_batches(config):
+        threads = min(threads, max(environments, THREADS_PER_NODE))
+    return NodePlan(environments, threads, workers)
+
+
+def given_environments(config: Config, in_hosts: int | None, cores: int) -> int | None:
+    """Returns a node's number of environments, if a setting, hosts.txt or its ``cores`` fix it, or else None."""
+    settings = config.environment
+    given = config.node.num_envs or in_hosts
+    # The result of a deterministic run must not depend on the machine.
+    if given or settings.cores is None or config.run.deterministic or is_vector(settings):
+        return given
+    return settings.fitting(cores)
+
+
+def memory_needed(plan: MachinePlan, machine: Machine, workload: Workload, learning: Learning) -> int:
+    """Returns the bytes that all nodes of ``plan`` need, with their workers and simulators."""
+    learner = NODE_BYTES + learning.replay_bytes + (CUDA_BYTES if machine.gpus else 0)
+    workers = plan.node.started_workers * EMPTY_WORKER_BYTES
+    simulators = plan.node.environments * workload.simulator.memory_bytes
+    return plan.nodes * (learner + workers + simulators)
+
+
+def busy_cores(plan: MachinePlan, machine: Machine, workload: Workload) -> int:
+    """Estimates how many cores the nodes keep busy. A worker counts even if its simulator waits."""
+    threads = plan.node.threads
+    if _has_small_batches(workload.config) and not machine.gpus:
+        threads = min(threads, BUSY_THREADS_MAX)
+    simulating = plan.node.started_workers * (workload.config.environment.cores or 1)
+    return min(machine.cores, plan.nodes * max(threads, simulating))
+
+
+def _nodes_for_cores(cores: int, workload: Workload) -> int:
+    config, spec, workers, simulator = workload
+    settings = config.environment
+    environments = config.node.num_envs or settings.num_envs
+    if workers and settings.cores is not None:
+        return max(1, min(math.ceil(cores / (environments * settings.cores)), cores // settings.cores))
+    threads = config.node.threads
+    if threads == "auto":
+        threads = THREADS_PER_NODE if spec.images else 1
+    if simulator.can_share:
+        workers = min(workers, WORKERS_PER_NODE)
+    nodes = max(1, cores // max(threads, min(workers, environments)))
+    may_wait = _is_slow(workload) and not simulator.computes
+    return max(nodes, FEW_NODES) if may_wait else nodes
+
+
+def _limits(machine: Machine, workload: Workload, learning: Learning) -> list[tuple[int, str]]:
+    """Returns the upper limits on the number of nodes besides cores and memory, each with its reason."""
+    config = workload.config
+    step_s = workload.simulator.step_s
+    limits = []
+    if config.run.deterministic:
+        limits.append((1, "a deterministic run has one node"))
+    if not config.gossip.enabled:
+        limits.append((1, "gossip.enabled is false"))
+    if learning.strategy is not OwnRollouts:
+        # Every node makes the whole update, so more nodes only shorten the simulation.
+        nodes = FEW_NODES if learning.strategy is SharedBatch else 1
+        simulators = config.node.num_envs or config.environment.num_envs
+        if step_s is not None and step_s < learning.update_s / 2:
+            limits.append((1, "the update limits the run"))
+        elif step_s is not None and step_s / (nodes * simulators) < learning.update_s:
+            limits.append((nodes, "the update limits the run"))
+        else:
+            limits.append((nodes, f"a node has only {simulators} simulator(s). For more, raise --num-envs"))
+    elif not scales_with_nodes(config):
+        limits.append((FEW_NODES, "the algorithm's learning rate doesn't grow with more nodes"))
+    if step_s is None and not workload.workers:
+        limits.append((FEW_NODES, "the cost of a step is unknown. To try more nodes, use -n"))
+    if machine.gpus:
+        limits.append((NODES_PER_GPU * machine.gpus, f"a GPU serves {NODES_PER_GPU} nodes. Compare with --device cpu"))
+    by_budget = _power_of_two(config.run.total_env_steps // ENV_STEPS_PER_NODE)
+    least = FEW_NODES if _is_slow(workload) else 1
+    limits.append((NODES_MAX, f"more than {NODES_MAX} nodes gain little"))
+    limits.append((max(by_budget, least), "the budget (--total-env-steps) is too small for more nodes"))
+    return limits
+
+
+def _is_slow(workload: Workload) -> bool:
+    """Returns whether the simulator may take much of a node's time."""
+    step_s = workload.simulator.step_s
+    return bool(workload.workers) or step_s is None or step_s >= WORKER_STEP_S
+
+
+def _has_small_batches(config: Config) -> bool:
+    """Returns whether an update is one optimiser step on one short rollout, which many threads can't divide."""
+    return find_algorithm(config.algorithm.name).CAPABILITIES.one_step
+
+
+def _power_of_two(number: int) -> int:
+    """Rounds down to a power of two, but at least to 1."""
+    return 1 << (max(1, number).bit_length() - 1)
