@@ -40,6 +40,20 @@ def test_launch_passes_the_number_of_nodes_and_its_status(run: Run, monkeypatch:
     assert (nodes, config.run.seed, config.preset) == (3, 5, "cartpole")
 
 
+def test_a_dry_run_prints_the_plan_and_creates_nothing(
+    run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("zpala.node.setup.machine_facts.available_cores", lambda: 32)
+    monkeypatch.setattr("zpala.node.setup.machine_facts.free_bytes", lambda: 10**11)
+    status, out, _ = run("launch", "--env", "ALE/Breakout-v5", "--dry-run")
+    assert (status, out.replace("\N{MULTIPLICATION SIGN}", "x")) == (
+        0,
+        "plan: 16 nodes x 4 games x 2 threads on 32 cores\n",
+    )
+    assert not list(tmp_path.iterdir())
+
+
 def test_config_show_prints_a_run_file(run: Run, tmp_path: Path) -> None:
     status, out, _ = run("config", "show", "--preset", "paac", "--set", "run.seed=8")
     assert status == 0

@@ -165,6 +165,12 @@ def test_a_restarted_node_does_not_train_alone_after_the_run(tmp_path: Path) -> 
     assert status == 0
 
 
+def test_a_launch_in_a_program_that_prints_only_ascii(tmp_path: Path) -> None:
+    with (tmp_path / "out").open("w", encoding="ascii") as output, redirect_stdout(output):
+        assert launch(configure(tmp_path, n0=0, n1=0), nodes=2).status == 0
+    assert "plan: 2 nodes " in (tmp_path / "out").read_text()
+
+
 def pretend_cores(monkeypatch: pytest.MonkeyPatch, cores: int) -> None:
     monkeypatch.setattr(local_planner, "this_machine", lambda config: Machine(cores, 0, 10**12))
 
@@ -179,13 +185,20 @@ def test_a_new_run_gets_the_planned_nodes_that_its_topology_allows(
     monkeypatch.chdir(tmp_path)
     Path("ring.edges").write_text("0 1\n1 2\n2 3\n3 0\n")
     configure(tmp_path, n0=0, n1=0, n2=0, n3=0)
-    run, _ = launch(load_config(None, {"run.directory": "run", "gossip.topology": topology}), nodes=None)
+    with redirect_stdout(io.StringIO()) as output:
+        run, _ = launch(load_config(None, {"run.directory": "run", "gossip.topology": topology}), nodes=None)
     assert directory.read_facts(run).nodes == nodes
+    assert re.search(rf"^plan: {nodes} nodes .* on {cores} cores$", output.getvalue(), re.MULTILINE)
 
 
 @pytest.mark.parametrize(
     ("nodes", "machines"),
-    [(2, RemoteOptions(Path("hosts.txt"))), (2, RemoteOptions(detach=True)), (None, RemoteOptions(python="x"))],
+    [
+        (2, RemoteOptions(Path("hosts.txt"))),
+        (None, RemoteOptions(Path("hosts.txt"), dry_run=True)),
+        (2, RemoteOptions(detach=True)),
+        (None, RemoteOptions(python="x")),
+    ],
 )
 def test_options_for_local_and_remote_nodes_are_not_mixed(nodes: int | None, machines: RemoteOptions) -> None:
     with pytest.raises(ConfigError, match=r"hosts\.txt"):

@@ -149,6 +149,14 @@ def test_the_same_lines_of_several_nodes_are_printed_once_with_their_names() -> 
     ]
 
 
+def test_the_plans_of_other_machines_are_shown() -> None:
+    output = io.StringIO()
+    with display(output) as shown:
+        for name, cores in (("n0", 8), ("n1", 8), ("n2", 4)):
+            shown.log(name, LogLine(logging.INFO, f"plan: 1 node on {cores} cores"))
+    assert output.getvalue().splitlines() == ["[n0, n1] plan: 1 node on 8 cores", "[n2] plan: 1 node on 4 cores"]
+
+
 def test_notices_that_differ_in_their_numbers_share_a_line_and_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(launch_display, "MERGE_S", 0.0)
     output = io.StringIO()

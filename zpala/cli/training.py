@@ -90,7 +90,8 @@ def launch(
         bool,
         typer.Option(
             "--dry-run",
-            help="With --slurm: prepare the run, and print the first job's script instead of submitting the jobs.",
+            help="Print the plan for this machine, and start nothing. With --slurm: prepare the run, and print the "
+            "first job's script instead of submitting the jobs.",
         ),
     ] = False,
     ray: Annotated[
@@ -206,7 +207,7 @@ def launch(
         preload_nodes()
     signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
     with progress("loading PyTorch"):
-        from zpala.cluster.launch import choose_nodes, launch_seeds
+        from zpala.cluster.launch import choose_nodes, launch_seeds, print_plan
         from zpala.cluster.launch import launch as launch_nodes
         from zpala.cluster.plan import RemoteOptions
         from zpala.node.setup.run_choice import resumed_launch
@@ -230,6 +231,9 @@ def launch(
         gpus=gpus,
     )
     chosen = choose_nodes(nodes, machines, settings.run.directory if resume else None, earlier_nodes)
+    if dry_run and not isinstance(chosen, RemoteOptions):
+        print_plan(settings, nodes=chosen, resume=resume)
+        return
     if seed_list is not None:
         status = launch_seeds(settings, seed_list, nodes=chosen, resume=resume, verbose=verbose)
     else:

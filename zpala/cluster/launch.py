@@ -116,15 +116,18 @@ def choose_nodes(
             )
         sbatch_options(machines.slurm or "")
         return replace(machines, jobs=nodes or earlier_nodes or FEW_NODES)
-    if machines.dry_run:
-        raise ConfigError("--dry-run prints the script of a Slurm job. Add --slurm.")
     if machines.peers is not None or (resumed is not None and is_on_machines(resumed)):
+        if machines.dry_run:
+            raise ConfigError(
+                "--dry-run: each machine of hosts.txt makes its own plan. To see it, run "
+                "zpala launch --dry-run there, without --peers."
+            )
         if nodes is not None:
             raise ConfigError(
                 "-n (in Python, nodes): this run has one node for each line of its hosts.txt. Leave out the number."
             )
         return machines
-    if machines != RemoteOptions():
+    if machines != RemoteOptions(dry_run=machines.dry_run):
         raise ConfigError(
             "--python, --setup, --export, --data, --no-preflight and --detach are for nodes on other machines. "
             "Name those with --peers hosts.txt, or use --slurm or --ray."
@@ -161,6 +164,13 @@ def launch(
     """
     launcher = _Launcher(config, nodes, resume, verbose)
     return launcher.run_on_slurm([config])[0] if launcher.is_on_slurm else launcher.run(config)
+
+
+def print_plan(config: Config, *, nodes: int | None, resume: bool | None) -> None:
+    """Prints how ``launch`` would use this machine. It runs the preflight check, but creates no run."""
+    launcher = _Launcher(config, nodes, resume, verbose=False)
+    for line in launcher.planner.describe(launcher.count_local_nodes(config)):
+        print_result(line)
 
 
 def launch_seeds(
@@ -245,7 +255,7 @@ class _Launcher:
         if self._is_local:
             preload_nodes()  # The fork server imports PyTorch while the settings are checked.
             self._preflight, findings = preflight_here(config, resume, self._local_nodes or 1)
-            self._planner = LocalPlanner(config, self._preflight)
+            self.planner = LocalPlanner(config, self._preflight)
             return findings
         run = config.run.directory
         plan = (find_plan(run) if run is not None else None) or new_plan(Path(), remote=True)
@@ -281,13 +291,13 @@ class _Launcher:
                 with closing(NodeActionExecutor(children, [ObservedNodeStatus()] * len(children))) as loop:
                     return LaunchResult(run, watch.summarise(watch.run(loop)))
 
-    def _count_local_nodes(self, config: Config) -> int:
+    def count_local_nodes(self, config: Config) -> int:
         """Returns the user's number of nodes, or that of the run that continues, or else that of the plan."""
         nodes = self._local_nodes
         if nodes is None and self._resume is None:
-            manifest = make_manifest(config, self._planner.workload.spec)
+            manifest = make_manifest(config, self.planner.workload.spec)
             nodes = earlier_node_count(config, manifest, is_seed=self._has_seeds)
-        return nodes or self._planner.default_nodes()
+        return nodes or self.planner.default_nodes()
 
     @contextmanager
     def _local_hosts(self, config: Config) -> Iterator[None]:
@@ -295,7 +305,7 @@ class _Launcher:
         if not self._is_local:
             yield
             return
-        with reserved_ports(self._count_local_nodes(config)) as ports:
+        with reserved_ports(self.count_local_nodes(config)) as ports:
             lines = "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in enumerate(ports))
             self._hosts = list(parse_hosts(lines, "hosts.txt"))
             yield
@@ -363,6 +373,8 @@ class _Launcher:
         )
         with _taken_run(command, _RESUME[resume]) as run:
             facts = list(self._facts)
+            if self._is_local:
+                facts[:0] = self.planner.describe(len(self._hosts))
             used_directories = command.own_directories(run)
             if used_directories and resume is False:
                 raise RunDirectoryError(

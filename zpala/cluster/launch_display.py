@@ -36,6 +36,7 @@ from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ExitCode
 from zpala.gossip.messages import EndReason
 from zpala.node.reporting.evaluation import describe_best
+from zpala.node.setup.plan_messages import PLAN_PREFIX
 from zpala.node.setup.run_choice import has_finished
 from zpala.runs.checkpoints import checkpoint_paths
 from zpala.runs.directory import node_path
@@ -204,9 +205,11 @@ class RunProgressDisplay:
             self._messages.told.setdefault(line, Counter())[""] += 1
 
     def log(self, name: str, line: LogLine) -> None:
-        """Shows a node's log line if it reports a long wait or is above INFO, or if the display is verbose."""
+        """Shows a node's log line if it reports a long wait or a plan, or is above INFO. ``verbose`` shows all."""
         if line.text.startswith(NOTICE_PREFIX) and not self._verbose:
             self._messages.add_notice(name, line.text)
+        elif line.text.startswith(PLAN_PREFIX):
+            self.note(name, line.text, once=True)
         elif self._verbose or line.level > logging.INFO:
             # All nodes warn of the same things while they start, some much later than others.
             is_starting = not self.nodes[name].phase
@@ -566,8 +569,9 @@ class _Output:
         self._output = output
 
     def write(self, text: str) -> int:
+        encoding = getattr(self._output, "encoding", None) or "utf-8"
         with suppress(OSError):
-            self._output.write(text)
+            self._output.write(text.encode(encoding, "backslashreplace").decode(encoding))
         return len(text)
 
     def flush(self) -> None:

@@ -12,6 +12,7 @@ from zpala.errors import ConfigError
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.machine_facts import learning_of, this_machine
 from zpala.node.setup.machine_plan import Workload, plan_machine
+from zpala.node.setup.plan_messages import describe_plan
 from zpala.system.global_state import torch_threads
 from zpala.transport.topology_files import load_topology
 
@@ -34,3 +35,8 @@ class LocalPlanner:
             with suppress(ConfigError):
                 return load_topology(topology, nodes).size
         return load_topology(topology, planned, or_more=True).size
+
+    def describe(self, nodes: int) -> list[str]:
+        """Returns the lines that tell the user how ``nodes`` nodes will use this machine."""
+        plan = plan_machine(self._machine, self.workload, self._learning, nodes)
+        return [describe_plan(plan, self._machine, self.workload.spec)]

@@ -30,7 +30,9 @@ from zpala.node.setup.ignored_settings import (
     describe_flattened_images,
     warn_of_ignored_settings,
 )
-from zpala.node.setup.machine_plan import Workload, plan_node
+from zpala.node.setup.machine_facts import this_machine
+from zpala.node.setup.machine_plan import MachinePlan, Workload, plan_node
+from zpala.node.setup.plan_messages import describe_plan
 from zpala.node.setup.preflight import check_environment, inherited_preflights
 from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
 from zpala.node.setup.run_choice import Invocation, choose_run, known_nodes, starts_anew
@@ -40,8 +42,9 @@ from zpala.node.state.restore import all_checkpoints, find_checkpoint
 from zpala.node.state.training_state import SavedState
 from zpala.rl.learning.hyperparameters import warn_of_rising_functions
 from zpala.runs.checkpoints import Checkpoint
-from zpala.runs.directory import ResumeMode, node_path
+from zpala.runs.directory import LaunchMethod, ResumeMode, node_path, read_facts
 from zpala.runs.manifest import make_manifest
+from zpala.system.cgroups import reserved_cores
 from zpala.system.child_process import stop_fork_server
 from zpala.system.device_choice import choose_device
 from zpala.system.memory import MemoryLimitCheck, free_bytes, total_bytes
@@ -97,8 +100,9 @@ class NodeSetup:
         self.host = peers.hosts[self.claim.rank]
         address = self.claim.listener.getsockname()[0]
         self.probe = LivenessProbe(config.node.probe_port, address, config.environment.start_limit_s)
-        has_own_allocation = peers.rendezvous_client is not None and allocated_cores() is not None
-        nodes_here = 1 if has_own_allocation else max(1, len(local_ranks))
+        is_slurm_job = peers.rendezvous_client is not None and allocated_cores() is not None
+        has_own_allocation = is_slurm_job or reserved_cores() is not None
+        nodes_here = 1 if is_slurm_job else max(1, len(local_ranks))
         cores = share_of_cores(nodes_here)
 
         # Run the preflight check, and decide the numbers of environments, threads and workers.
@@ -117,6 +121,8 @@ class NodeSetup:
         position = sum(rank < self.claim.rank for rank in local_ranks)
         if peers.local_rank is not None:
             position = peers.local_rank
+        self._nodes_on_cores = 1 if has_own_allocation else nodes_here
+        self._is_first_here = has_own_allocation or position == 0
         self._device_choice = choose_device(config.node.device, position)
         self.device = self._device_choice.device
         self.memory = MemoryLimitCheck(config.node.max_memory_mb, total_bytes())
@@ -178,6 +184,8 @@ class NodeSetup:
             where = f"{platform.node()} ({', '.join(host.addresses)}), port {host.port}"
         text = "%s: %s, %s, %s, %d thread(s), in %s"
         _log.info(text, name, where, spec.id, self.device, self.plan.threads, self.run)
+        if self._is_first_here and read_facts(self.run).launcher is not LaunchMethod.LOCAL:  # That launcher prints it.
+            self._log_plan()
         if reason := self._device_choice.why_no_gpu:
             level = logging.WARNING if self._device_choice.has_failed else logging.INFO
             _log.log(level, "training on the CPU, because %s", reason)
@@ -229,6 +237,12 @@ class NodeSetup:
             keep=True,
             peers_have_stepped=self.peers_have_stepped,
         )
+
+    def _log_plan(self) -> None:
+        machine = this_machine(self.requested)
+        if self.device.type != "cuda":
+            machine = machine._replace(gpus=0)
+        _log.info("%s", describe_plan(MachinePlan(self._nodes_on_cores, self.plan, ""), machine, self.spec))
 
     def _decide_resume(self, resume: ResumeMode) -> ResumeMode:
         """Resolves ``--resume unfinished``: the node resumes (``AUTO``) only if it has a directory in the run."""
