@@ -91,7 +91,7 @@ class Counts(gymnasium.Env[Any, Any]):
     action_space = gymnasium.spaces.Discrete(2)
     of_process: ClassVar[dict[str, int]] = {}
 
-    def __init__(self, shared: bool, noise: str) -> None:
+    def __init__(self, shared: bool, noise: str = "none") -> None:
         self.simulation = self.of_process if shared else {}
         sources: dict[str, Any] = {
             "none": float,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from functools import cache
 from typing import Any
 
@@ -11,6 +12,7 @@ import torch
 from tests.environments.pools import environment_spec
 from zpala.config.precedence import load_config
 from zpala.environments.settings import SimulatorProfile
+from zpala.node.setup import preflight
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.machine_facts import learning_of, this_machine
 from zpala.node.setup.machine_plan import (
@@ -22,6 +24,9 @@ from zpala.node.setup.machine_plan import (
     plan_machine,
     plan_node,
 )
+from zpala.node.setup.plan_messages import describe_idle_cores
+from zpala.runs.directory import ResumeMode
+from zpala.runs.manifest import make_manifest
 
 GB = 10**9
 BREAKOUT = {"environment.id": "ALE/Breakout-v5"}
@@ -161,7 +166,37 @@ def test_the_users_numbers_win() -> None:
     assert plan_of(given_workers, MACHINES[0]).node.workers == 7
 
 
+@pytest.mark.parametrize(
+    ("task", "cores", "nodes", "advice"),
+    [
+        ("breakout", 32, 1, "29 of 32 cores will be idle. Add nodes"),
+        ("breakout", 32, 16, ""),
+        ("breakout", 2, 1, ""),
+        ("a2c, 1 ms", 32, 16, ""),
+        ("a2c, waits", 32, 1, ""),
+        ("ppo, cartpole", 32, 1, "31 of 32 cores will be idle, because the update limits the run"),
+        ("ppo, cartpole", 32, 2, "30 of 32 cores will be idle"),
+    ],
+)
+def test_advice_is_given_if_most_cores_are_idle(task: str, cores: int, nodes: int, advice: str) -> None:
+    workload = workload_of(task)
+    machine = LARGE._replace(cores=cores)
+    plans = plan_of(workload, machine, nodes), plan_of(workload, machine)
+    lines = describe_idle_cores(*plans, machine, workload, "Add nodes")
+    assert "".join(lines).removeprefix("plan: about ") == advice
+
+
 @pytest.mark.parametrize(("device", "gpus"), [("auto", 3), ("cuda", 3), ("cuda:1", 1), ("cpu", 0)])
 def test_the_device_setting_limits_the_gpus(monkeypatch: pytest.MonkeyPatch, device: str, gpus: int) -> None:
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 3)
     assert this_machine(load_config(None, {"node.device": device})).gpus == gpus
+
+
+@pytest.mark.slow
+def test_a_resumed_node_plans_with_the_first_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
+    config = load_config(None, {"environment.id": "tests.environments.test_preflight:Sleeps"})
+    earlier = make_manifest(config, None).model_copy(update={"workers": 16, "simulator": COMPUTES})
+    monkeypatch.setattr(preflight, "earlier_manifest", lambda config, resume: earlier)
+    with closing(preflight.check_environment(config, 0, ResumeMode.AUTO, keep=True)) as result:
+        assert (result.workers, result.simulator) == (16, COMPUTES)
+        assert result.kept is None, "its worker has one instance, and those of the plan may have several"

@@ -12,7 +12,7 @@ from zpala.errors import ConfigError
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.machine_facts import learning_of, this_machine
 from zpala.node.setup.machine_plan import Workload, plan_machine
-from zpala.node.setup.plan_messages import describe_plan
+from zpala.node.setup.plan_messages import describe_idle_cores, describe_plan
 from zpala.system.global_state import torch_threads
 from zpala.transport.topology_files import load_topology
 
@@ -39,4 +39,8 @@ class LocalPlanner:
     def describe(self, nodes: int) -> list[str]:
         """Returns the lines that tell the user how ``nodes`` nodes will use this machine."""
         plan = plan_machine(self._machine, self.workload, self._learning, nodes)
-        return [describe_plan(plan, self._machine, self.workload.spec)]
+        default = plan_machine(self._machine, self.workload, self._learning)
+        allowed = self.default_nodes()
+        advice = f"To use more, give -n {allowed} (in Python, nodes={allowed})" if allowed > nodes else ""
+        idle = describe_idle_cores(plan, default, self._machine, self.workload, advice)
+        return [describe_plan(plan, self._machine, self.workload.spec), *idle]

@@ -18,6 +18,7 @@ from zpala.environments.adapters.atari_arguments import describe_atari
 from zpala.environments.name_resolution import resolve
 from zpala.environments.stepping.preflight import WORKER_BYTES, PreflightResult
 from zpala.errors import ConfigError, Error
+from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.gossip.hosts import HostList
 from zpala.node.callbacks import CallbackRunner
 from zpala.node.loop.node_count_scaling import describe_scaling
@@ -30,9 +31,9 @@ from zpala.node.setup.ignored_settings import (
     describe_flattened_images,
     warn_of_ignored_settings,
 )
-from zpala.node.setup.machine_facts import this_machine
-from zpala.node.setup.machine_plan import MachinePlan, Workload, plan_node
-from zpala.node.setup.plan_messages import describe_plan
+from zpala.node.setup.machine_facts import learning_of, this_machine
+from zpala.node.setup.machine_plan import MachinePlan, Workload, plan_machine, plan_node
+from zpala.node.setup.plan_messages import describe_idle_cores, describe_plan
 from zpala.node.setup.preflight import check_environment, inherited_preflights
 from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
 from zpala.node.setup.run_choice import Invocation, choose_run, known_nodes, starts_anew
@@ -121,6 +122,7 @@ class NodeSetup:
         position = sum(rank < self.claim.rank for rank in local_ranks)
         if peers.local_rank is not None:
             position = peers.local_rank
+        self._has_own_allocation = has_own_allocation
         self._nodes_on_cores = 1 if has_own_allocation else nodes_here
         self._is_first_here = has_own_allocation or position == 0
         self._device_choice = choose_device(config.node.device, position)
@@ -242,7 +244,30 @@ class NodeSetup:
         machine = this_machine(self.requested)
         if self.device.type != "cuda":
             machine = machine._replace(gpus=0)
-        _log.info("%s", describe_plan(MachinePlan(self._nodes_on_cores, self.plan, ""), machine, self.spec))
+        plan = MachinePlan(self._nodes_on_cores, self.plan, "")
+        _log.info("%s", describe_plan(plan, machine, self.spec))
+        if self.peers.rendezvous_client is not None and not self._has_own_allocation:
+            return  # Further nodes of this machine may not have registered yet.
+        learning = learning_of(self.requested, self.spec, self.algorithm, machine)
+        default = plan_machine(machine, self._workload, learning)
+        # Nodes that share their steps all make the whole update, so those on other machines count, too.
+        has_enough = learning.strategy is not OwnRollouts and len(self.peers.hosts) >= default.nodes
+        advice = "" if has_enough else self._how_to_get(default.nodes, machine.cores)
+        for line in describe_idle_cores(plan, default, machine, self._workload, advice):
+            _log.info("%s", line)
+
+    def _how_to_get(self, nodes: int, cores: int) -> str:
+        """Returns the instruction for running ``nodes`` nodes on the ``cores`` cores of this machine or allocation."""
+        if self._has_own_allocation:
+            return f"To use more, ask for {nodes} times as many nodes, with {max(1, cores // nodes)} core(s) each"
+        if self.peers.local_rank is not None:
+            return f"To use more, give torchrun --nproc-per-node {nodes}"
+        if self.peers.file is None:  # ``zpala bench`` measures one node.
+            return f"To use more, train with zpala launch -n {nodes}"
+        return (
+            f"To use more, write {self.host.host_port}-{self.host.port + nodes - 1} for this machine in hosts.txt. "
+            f"Then start zpala node {nodes} times here, or use zpala launch --peers"
+        )
 
     def _decide_resume(self, resume: ResumeMode) -> ResumeMode:
         """Resolves ``--resume unfinished``: the node resumes (``AUTO``) only if it has a directory in the run."""

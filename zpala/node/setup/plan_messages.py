@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zpala.node.setup.machine_plan import Machine, MachinePlan
+from zpala.node.setup.machine_plan import Machine, MachinePlan, Workload, busy_cores
 from zpala.rl.spec import EnvironmentSpec
 
 PLAN_PREFIX = "plan: "  # ``zpala launch`` shows the log lines of its nodes that begin like this.
@@ -17,6 +17,21 @@ def describe_plan(plan: MachinePlan, machine: Machine, spec: EnvironmentSpec) ->
     workers = f", with {_count(node.started_workers, 'worker')} per node," if node.workers else ""
     gpus = f" and {_count(min(machine.gpus, plan.nodes), 'GPU')}" if machine.gpus else ""
     return f"{PLAN_PREFIX}{TIMES.join(parts)}{workers} on {_count(machine.cores, 'core')}{gpus}"
+
+
+def describe_idle_cores(
+    plan: MachinePlan, default: MachinePlan, machine: Machine, workload: Workload, how_to_add: str
+) -> list[str]:
+    """Returns a line with advice if ``plan`` leaves most cores idle. ``how_to_add`` says how to get the ``default``."""
+    busy = busy_cores(plan, machine, workload)
+    if 2 * busy >= machine.cores:
+        return []
+    line = f"{PLAN_PREFIX}about {machine.cores - busy} of {machine.cores} cores will be idle"
+    if default.nodes > plan.nodes and busy_cores(default, machine, workload) > busy and how_to_add:
+        return [f"{line}. {how_to_add}"]
+    if default.nodes == plan.nodes and default.limit:
+        return [f"{line}, because {default.limit}"]
+    return [line]
 
 
 def _count(number: int, noun: str) -> str:
