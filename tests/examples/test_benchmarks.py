@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.benchmarks import allreduce, libraries, pages, papers, same_run, sb3, scaling, stopwatch
+from tests.benchmarks import allreduce, default_plan, libraries, pages, papers, same_run, sb3, scaling, stopwatch
 from tests.benchmarks.results import RESULTS, Result, append_result, read_results
 from tests.waiting import LIMIT_S
 from zpala.config.precedence import load_config
@@ -36,6 +36,16 @@ def test_the_stopwatch_times_whole_updates_after_the_warm_up(
     measured = json.loads(result.read_text())
     assert (measured["first_update_at"], measured["window_at"]) == (50.0, window_at)
     assert (measured["window_s"], measured["env_steps_per_s"]) == (6.0, 5.0)
+
+
+def test_the_default_plan_is_compared_with_the_best_median() -> None:
+    times: dict[int, list[float | None]] = {1: [10.0, 30.0, None], 2: [20.0, 20.0, 90.0], 4: [5.0, None, None]}
+    results = [
+        {"task": "a", "level": 3.0, "nodes": nodes, "is_default": nodes == 1, "plan": "one", "seconds": seconds}
+        for nodes, seeds in times.items()
+        for seconds in seeds
+    ]
+    assert default_plan.table(results).splitlines()[-1] == "| a | 3 | one | 30 | 30 | 20 | not reached | 1.50 |"
 
 
 @pytest.mark.parametrize("task", libraries.TASKS)
