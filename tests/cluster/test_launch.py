@@ -19,13 +19,14 @@ from tests.node.test_run_choice import launch_command, start_run
 from tests.ports import free_ports
 from tests.runs.test_manifest import untrained
 from tests.waiting import LIMIT_S
-from zpala.cluster import action_executor, local_backend, reconciler, restart_policy, timeouts
+from zpala.cluster import action_executor, local_backend, local_planner, reconciler, restart_policy, timeouts
 from zpala.cluster import launch as launching
 from zpala.cluster.launch import choose_nodes, launch
 from zpala.cluster.plan import RemoteOptions
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, ExitCode, NetworkError, RunDirectoryError
+from zpala.node.setup.machine_plan import Machine
 from zpala.runs import directory
 from zpala.runs.directory import ResumeMode, lock
 
@@ -164,9 +165,40 @@ def test_a_restarted_node_does_not_train_alone_after_the_run(tmp_path: Path) -> 
     assert status == 0
 
 
+def test_a_launch_in_a_program_that_prints_only_ascii(tmp_path: Path) -> None:
+    with (tmp_path / "out").open("w", encoding="ascii") as output, redirect_stdout(output):
+        assert launch(configure(tmp_path, n0=0, n1=0), nodes=2).status == 0
+    assert "plan: 2 nodes " in (tmp_path / "out").read_text()
+
+
+def pretend_cores(monkeypatch: pytest.MonkeyPatch, cores: int) -> None:
+    monkeypatch.setattr(local_planner, "this_machine", lambda config: Machine(cores, 0, 10**12))
+
+
+@pytest.mark.parametrize(
+    ("topology", "cores", "nodes"), [("full", 3, 3), ("hypercube", 3, 2), ("ring.edges", 2, 4), ("ring.edges", 8, 4)]
+)
+def test_a_new_run_gets_the_planned_nodes_that_its_topology_allows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, topology: str, cores: int, nodes: int
+) -> None:
+    pretend_cores(monkeypatch, cores)
+    monkeypatch.chdir(tmp_path)
+    Path("ring.edges").write_text("0 1\n1 2\n2 3\n3 0\n")
+    configure(tmp_path, n0=0, n1=0, n2=0, n3=0)
+    with redirect_stdout(io.StringIO()) as output:
+        run, _ = launch(load_config(None, {"run.directory": "run", "gossip.topology": topology}), nodes=None)
+    assert directory.read_facts(run).nodes == nodes
+    assert re.search(rf"^plan: {nodes} nodes .* on {cores} cores$", output.getvalue(), re.MULTILINE)
+
+
 @pytest.mark.parametrize(
     ("nodes", "machines"),
-    [(2, RemoteOptions(Path("hosts.txt"))), (2, RemoteOptions(detach=True)), (None, RemoteOptions(python="x"))],
+    [
+        (2, RemoteOptions(Path("hosts.txt"))),
+        (None, RemoteOptions(Path("hosts.txt"), dry_run=True)),
+        (2, RemoteOptions(detach=True)),
+        (None, RemoteOptions(python="x")),
+    ],
 )
 def test_options_for_local_and_remote_nodes_are_not_mixed(nodes: int | None, machines: RemoteOptions) -> None:
     with pytest.raises(ConfigError, match=r"hosts\.txt"):

@@ -1,0 +1,38 @@
+"""Describes a machine's plan to the user."""
+
+from __future__ import annotations
+
+from zpala.node.setup.machine_plan import Machine, MachinePlan, Workload, busy_cores
+from zpala.rl.spec import EnvironmentSpec
+
+PLAN_PREFIX = "plan: "  # ``zpala launch`` shows the log lines of its nodes that begin like this.
+TIMES = " \N{MULTIPLICATION SIGN} "
+
+
+def describe_plan(plan: MachinePlan, machine: Machine, spec: EnvironmentSpec) -> str:
+    """Returns one line with the nodes, each node's environments, threads and workers, and the machine's resources."""
+    node = plan.node
+    parts = [_count(plan.nodes, "node"), _count(node.environments, "game" if spec.atari else "environment")]
+    parts.append(_count(node.threads, "thread"))
+    workers = f", with {_count(node.started_workers, 'worker')} per node," if node.workers else ""
+    gpus = f" and {_count(min(machine.gpus, plan.nodes), 'GPU')}" if machine.gpus else ""
+    return f"{PLAN_PREFIX}{TIMES.join(parts)}{workers} on {_count(machine.cores, 'core')}{gpus}"
+
+
+def describe_idle_cores(
+    plan: MachinePlan, default: MachinePlan, machine: Machine, workload: Workload, how_to_add: str
+) -> list[str]:
+    """Returns a line with advice if ``plan`` leaves most cores idle. ``how_to_add`` says how to get the ``default``."""
+    busy = busy_cores(plan, machine, workload)
+    if 2 * busy >= machine.cores:
+        return []
+    line = f"{PLAN_PREFIX}about {machine.cores - busy} of {machine.cores} cores will be idle"
+    if default.nodes > plan.nodes and busy_cores(default, machine, workload) > busy and how_to_add:
+        return [f"{line}. {how_to_add}"]
+    if default.nodes == plan.nodes and default.limit:
+        return [f"{line}, because {default.limit}"]
+    return [line]
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
