@@ -4,7 +4,7 @@
 
 The time is that of the whole command, with its start. An arm with the default's number of nodes has the same plan, so
 it runs only once. Every run appends its result to the ``--data`` file at once. Runs that are already in that file are
-skipped. The levels are low, so that two idle cores should need less than 20 minutes in all.
+skipped. The levels are low, so that two idle cores should need about 20 minutes in all.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Task(NamedTuple):
 
 
 TASKS = {
-    "breakout": Task(("--env", "ALE/Breakout-v5"), 3.0),
+    "breakout": Task(("--env", "ALE/Breakout-v5"), 6.0),
     "cartpole": Task(("--preset", "cartpole"), 475.0),
     "ppo-1-ms": Task(
         ("--env", f"{Path(__file__).with_name('computing_simulator.py')}:make", "--algorithm", "ppo"), 80.0
