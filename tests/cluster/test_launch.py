@@ -176,7 +176,8 @@ def pretend_cores(monkeypatch: pytest.MonkeyPatch, cores: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("topology", "cores", "nodes"), [("full", 3, 3), ("hypercube", 3, 2), ("ring.edges", 2, 4), ("ring.edges", 8, 4)]
+    ("topology", "cores", "nodes"),
+    [("full", 3, 3), ("hypercube", 3, 2), ("ring.edges", 2, 4), ("ring.edges", 8, 4), ("pair.edges", 8, 2)],
 )
 def test_a_new_run_gets_the_planned_nodes_that_its_topology_allows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, topology: str, cores: int, nodes: int
@@ -184,6 +185,7 @@ def test_a_new_run_gets_the_planned_nodes_that_its_topology_allows(
     pretend_cores(monkeypatch, cores)
     monkeypatch.chdir(tmp_path)
     Path("ring.edges").write_text("0 1\n1 2\n2 3\n3 0\n")
+    Path("pair.edges").write_text("0 1\n")
     configure(tmp_path, n0=0, n1=0, n2=0, n3=0)
     with redirect_stdout(io.StringIO()) as output:
         run, _ = launch(load_config(None, {"run.directory": "run", "gossip.topology": topology}), nodes=None)

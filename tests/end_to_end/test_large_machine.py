@@ -33,7 +33,7 @@ def test_a_lone_node_names_the_range_of_ports_for_its_machine(processes: Process
 
 
 def test_a_run_keeps_its_nodes_on_a_larger_machine_and_adapts_its_workers(processes: Processes, tmp_path: Path) -> None:
-    simulator = ["--env", f"{test_preflight.__file__}:Computes", "--env-arg", "shared=false"]
+    simulator = ["--env", f"{test_preflight.__file__}:Computes", "--env-arg", "shared=false", "--env-arg", "length=4"]
     launch = ["launch", *SMALL, *simulator, "--set", "algorithm.num_steps=2", "--total-env-steps", 10**6]
 
     def train(cores: int, workers: int) -> str:
@@ -51,3 +51,13 @@ def test_a_run_keeps_its_nodes_on_a_larger_machine_and_adapts_its_workers(proces
     assert output.count("will be idle") == 1
     assert "-n 4" in output
     assert json.loads((tmp_path / "runs/latest/launch.json").read_text())["nodes"] == 1
+
+
+def test_the_advice_keeps_a_run_of_several_machines_within_sixteen_nodes(processes: Processes, tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    others = "".join(f"machine{number}.invalid:5670\n" for number in range(3))
+    (tmp_path / "hosts.txt").write_text(f"localhost:{port}\n{others}")
+    options = ("--name", f"localhost:{port}", "--insecure", "--wait-for", 1, "--target-return", 1)
+    node = on_cores(processes, tmp_path, 32, "node", "--peers", "hosts.txt", *SMALL, *options)
+    assert node.end() == ExitCode.FINISHED, node.text
+    assert f"write localhost:{port}-{port + 3} " in node.text

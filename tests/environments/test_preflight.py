@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 import threading
 import time
 from pathlib import Path
@@ -91,7 +92,8 @@ class Counts(gymnasium.Env[Any, Any]):
     action_space = gymnasium.spaces.Discrete(2)
     of_process: ClassVar[dict[str, int]] = {}
 
-    def __init__(self, shared: bool, noise: str = "none") -> None:
+    def __init__(self, shared: bool, noise: str = "none", length: int = 20) -> None:
+        self.length = length
         self.simulation = self.of_process if shared else {}
         sources: dict[str, Any] = {
             "none": float,
@@ -109,7 +111,7 @@ class Counts(gymnasium.Env[Any, Any]):
         return (
             np.array([self.simulation["time"], self.noise()], np.float32),
             1.0,
-            self.simulation["time"] >= 20,
+            self.simulation["time"] >= self.length,
             False,
             {},
         )
@@ -126,6 +128,17 @@ class Computes(Counts):
 def large() -> Sleeps:
     env = Sleeps()
     vars(env)["mesh"] = np.ones(300_000_000, np.uint8)
+    return env
+
+
+def with_large_solver() -> Sleeps:
+    env = Sleeps()
+    code = "mesh = b'x' * 300_000_000; print(flush=True); input()"
+    solver = vars(env)["solver"] = subprocess.Popen(
+        [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    )
+    assert solver.stdout is not None
+    solver.stdout.readline()
     return env
 
 
@@ -210,9 +223,10 @@ def test_only_instances_that_influence_each_other_get_workers(shared: bool, nois
 @pytest.mark.parametrize(
     ("name", "args", "computes", "can_share"),
     [
-        ("Computes", {"shared": False, "noise": "none"}, True, True),
-        ("Computes", {"shared": True, "noise": "none"}, True, False),
-        ("Computes", {"shared": False, "noise": "unseeded"}, True, False),
+        ("Computes", {"shared": False, "length": 4}, True, True),
+        ("Computes", {"shared": True, "length": 4}, True, False),
+        ("Computes", {"shared": False, "length": 4, "noise": "unseeded"}, True, False),
+        ("Computes", {"shared": False, "length": 50}, True, False),  # The check ends before the first episode.
         ("Sleeps", {"step_s": 0.05}, False, False),
     ],
 )
@@ -224,8 +238,9 @@ def test_slow_instances_may_share_a_worker_only_if_they_compute_independently(
 
 
 @pytest.mark.slow
-def test_the_memory_of_an_instance_is_measured() -> None:
-    assert 250_000_000 <= try_environment(configure("large")).simulator.memory_bytes < 500_000_000
+@pytest.mark.parametrize("name", ["large", "with_large_solver"])
+def test_the_memory_of_an_instance_is_measured(name: str) -> None:
+    assert 250_000_000 <= try_environment(configure(name)).simulator.memory_bytes < 500_000_000
 
 
 @pytest.mark.slow

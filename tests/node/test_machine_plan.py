@@ -63,7 +63,7 @@ PLANS = {
     "sac, 1 ms": "1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0",
     "a2c, computes": "1 1 2 | 2 1 4 | 8 1 4 | 16 1 8 | 2 1 4 | 4 1 8 | 16 1 8",
     "ppo, computes": "1 1 2 | 2 1 4 | 4 1 8 | 4 1 16 | 2 1 4 | 4 1 8 | 4 1 16",
-    "a2c, waits": "4 1 16 | 4 1 16 | 4 1 16 | 8 1 16 | 4 1 16 | 4 1 16 | 8 1 16",
+    "a2c, waits": "4 1 16 | 4 1 16 | 4 1 16 | 4 1 16 | 4 1 16 | 4 1 16 | 4 1 16",
     "ppo, waits": "4 1 16 | 4 1 16 | 4 1 16 | 4 1 16 | 4 1 16 | 4 1 16 | 4 1 16",
 }
 LARGE = Machine(32, 0, 128 * GB)
@@ -124,7 +124,6 @@ def test_a_step_of_a_millisecond_gets_half_of_the_cores(algorithm: str, budget: 
         ("sac, 1 ms", {}, 1, "update"),
         ("ppo, 1 ms", {"network.hidden_sizes": [1024, 1024]}, 1, "update"),
         ("ppo, computes", {}, 4, "--num-envs"),
-        ("breakout", {"preset": "gala"}, 4, "learning rate"),
         ("a2c, cartpole", {}, 16, "16 nodes"),
         ("a2c, cartpole", {"run.total_env_steps": 300_000}, 4, "--total-env-steps"),
         ("a2c, cartpole", {"run.deterministic": True}, 1, "deterministic"),
@@ -136,6 +135,18 @@ def test_a_plan_names_its_limit(task: str, settings: dict[str, Any], nodes: int,
     plan = plan_of(workload_of(task, settings))
     assert plan.nodes == nodes
     assert named in plan.limit
+
+
+@pytest.mark.parametrize("machine", [MACHINES[0], LARGE])
+def test_the_preset_gala_gets_the_four_nodes_of_its_learning_rate(machine: Machine) -> None:
+    assert plan_of(workload_of("breakout", {"preset": "gala"}), machine).nodes == 4
+
+
+@pytest.mark.parametrize(("cores", "nodes"), [(8, 1), (32, 2), (128, 8)])
+def test_simulators_that_need_their_own_process_get_as_few_nodes_as_fill_the_cores(cores: int, nodes: int) -> None:
+    workload = workload_of("a2c, computes")._replace(simulator=COMPUTES.model_copy(update={"can_share": False}))
+    plan = plan_of(workload, LARGE._replace(cores=cores))
+    assert (plan.nodes, plan.node.started_workers) == (nodes, 16)
 
 
 def test_large_simulators_get_fewer_nodes() -> None:

@@ -238,7 +238,7 @@ class _Launcher:
                     connect()
             self._hosts, self._machines = _hosts_and_data(machines, config, resume)
         given_nodes = len(self._hosts) or self._local_nodes
-        load_topology(config.gossip.topology, given_nodes or FEW_NODES, or_more=not given_nodes)
+        load_topology(config.gossip.topology, given_nodes or 1, or_more=not given_nodes)
         self._preflight: PreflightResult | None = None
         with progress("trying the environment and the network"), _shown_warnings() as self._warned:
             self._findings = self._try(config)

@@ -70,7 +70,8 @@ class EnvironmentConfig(Section):
     workers: Annotated[int, Field(ge=0, le=WORKERS_MAX)] | Literal["auto"] = Field(
         "auto",
         description="Number of processes that step a node's environments. 0: the node steps them "
-        "itself. auto: if steps are slow, one process for each core, or for each environment if they mostly wait.",
+        "itself. auto: if steps are slow, one process for each environment, or for each core if they compute "
+        "and can share a process.",
     )
     cores: int | None = Field(
         None,

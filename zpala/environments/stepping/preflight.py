@@ -7,6 +7,7 @@ environment instance that waits is started once, and makes at most two steps.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -234,17 +235,18 @@ def _need_for_workers(
         return f"the environment needs {pool.busy_s:.0f} s to start", SimulatorProfile()
     durations = []
     cpu_times = []
-    has_ended = False
+    first_end = math.inf  # the number of steps until the first episode has ended
     for episodes in islice(random_steps(pool), STEPS):
         results.append(first_results(pool))
         durations.append(pool.busy_s)
         cpu_times.append(pool.cpu_s)
-        has_ended = has_ended or bool(episodes)
+        if episodes:
+            first_end = min(first_end, len(durations))
         # The longest call doesn't count, because an environment instance may load or compile something once.
         if sum(durations) - max(durations) > STEPS * SLOW_STEP_S:
             break
     else:
-        if not has_ended:
+        if first_end == math.inf:
             for _ in range(2):
                 pool.inspect(_reset)
                 durations.append(pool.busy_s)
@@ -261,9 +263,11 @@ def _need_for_workers(
     shareable = measured.model_copy(update={"can_share": True})
     if step_s <= SLOW_STEP_S:
         return "", shareable
-    # Instances that wait need no core, so each keeps a worker.
+    # Instances that wait need no core, so each keeps a worker. So do those whose comparison would not cover an
+    # episode, because shared state, such as a count of steps, may show only at its end.
+    may_share = measured.computes and settings.num_envs > 1 and first_end <= COMPARED_STEPS
     reason = f"a step takes about {1000 * step_s:,.0f} ms, resets included"
-    return reason, shareable if measured.computes and settings.num_envs > 1 else measured
+    return reason, shareable if may_share else measured
 
 
 def time_limit_of(simulator: EnvAdapter) -> int | None:
@@ -277,10 +281,13 @@ def _reset(simulator: EnvAdapter) -> None:
 
 
 def _memory_of_instance(simulator: EnvAdapter) -> int:
-    """Returns the bytes that only this worker has, beyond those of an empty one, or 0 if the system hides them."""
-    with suppress(psutil.Error, OSError):
-        return max(0, int(psutil.Process().memory_full_info().uss) - EMPTY_WORKER_BYTES)
-    return 0
+    """Returns the bytes that only this worker and its programs have, beyond those of an empty worker."""
+    worker = psutil.Process()
+    size = 0
+    for process in (worker, *worker.children(recursive=True)):
+        with suppress(psutil.Error, OSError):  # The program has ended, or the system hides its size.
+            size += int(process.memory_full_info().uss)
+    return max(0, size - EMPTY_WORKER_BYTES)
 
 
 def _runs_its_own_loop(simulator: EnvAdapter) -> bool:

@@ -154,9 +154,9 @@ def _nodes_for_cores(cores: int, workload: Workload) -> int:
         threads = THREADS_PER_NODE if spec.images else 1
     if simulator.can_share:
         workers = min(workers, WORKERS_PER_NODE)
-    nodes = max(1, cores // max(threads, min(workers, environments)))
     may_wait = _is_slow(workload) and not simulator.computes
-    return max(nodes, FEW_NODES) if may_wait else nodes
+    has_fixed_rate = _has_small_batches(config) and not scales_with_nodes(config)  # The preset gala's is for four.
+    return FEW_NODES if may_wait or has_fixed_rate else max(1, cores // max(threads, min(workers, environments)))
 
 
 def _limits(machine: Machine, workload: Workload, learning: Learning) -> list[tuple[int, str]]:

@@ -32,7 +32,7 @@ from zpala.node.setup.ignored_settings import (
     warn_of_ignored_settings,
 )
 from zpala.node.setup.machine_facts import learning_of, this_machine
-from zpala.node.setup.machine_plan import MachinePlan, Workload, plan_machine, plan_node
+from zpala.node.setup.machine_plan import NODES_MAX, MachinePlan, Workload, plan_machine, plan_node
 from zpala.node.setup.plan_messages import describe_idle_cores, describe_plan
 from zpala.node.setup.preflight import check_environment, inherited_preflights
 from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
@@ -252,7 +252,9 @@ class NodeSetup:
         default = plan_machine(machine, self._workload, learning)
         # Nodes that share their steps all make the whole update, so those on other machines count, too.
         has_enough = learning.strategy is not OwnRollouts and len(self.peers.hosts) >= default.nodes
-        advice = "" if has_enough else self._how_to_get(default.nodes, machine.cores)
+        # If all machines follow the advice, the run has at most ``NODES_MAX`` nodes.
+        nodes = min(default.nodes, NODES_MAX * plan.nodes // len(self.peers.hosts))
+        advice = "" if has_enough or nodes <= plan.nodes else self._how_to_get(nodes, machine.cores)
         for line in describe_idle_cores(plan, default, machine, self._workload, advice):
             _log.info("%s", line)
 
@@ -264,8 +266,9 @@ class NodeSetup:
             return f"To use more, give torchrun --nproc-per-node {nodes}"
         if self.peers.file is None:  # ``zpala bench`` measures one node.
             return f"To use more, train with zpala launch -n {nodes}"
+        lines = f"{nodes} lines" if self.host.key else f"{self.host.host_port}-{self.host.port + nodes - 1}"
         return (
-            f"To use more, write {self.host.host_port}-{self.host.port + nodes - 1} for this machine in hosts.txt. "
+            f"To use more, write {lines} for this machine in hosts.txt. "
             f"Then start zpala node {nodes} times here, or use zpala launch --peers"
         )
 
