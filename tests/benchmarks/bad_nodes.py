@@ -69,7 +69,7 @@ DEFAULT_ARMS = (
 class Run(LocalNodes):
     """The nodes of one run. Each scenario raises AssertionError if its disturbance has not happened."""
 
-    def __init__(self, algorithm: str, count: int, seed: int, env_steps: int) -> None:
+    def __init__(self, algorithm: str, count: int, seed: int, env_steps: int, *, normalizes: bool = True) -> None:
         super().__init__([""] * count)
         self.last = count - 1
         self.budget = env_steps
@@ -83,7 +83,10 @@ class Run(LocalNodes):
         self._options += ["--env", f"{CODE}:Largest", "--env-arg", f"step_s={4 * RUN_S / env_steps}"]
         self._options += ["--env-arg", f"is_continuous={str(algorithm == 'sac').lower()}"]
         self._options += ["--num-envs", "4", "--workers", "0", "--algorithm", algorithm, "--lr", f"{CODE}:rate"]
-        self._options += ["--set=network.hidden_sizes=[32,32]", "--set=network.normalize_observations=true"]
+        self._options += [
+            "--set=network.hidden_sizes=[32,32]",
+            f"--set=network.normalize_observations={str(normalizes).lower()}",
+        ]
         self._options += [f"--set=algorithm.{setting}" for setting in ("gamma=0.5", *TASKS[algorithm].settings.split())]
 
     def start_with(self, rank: int, callback: str, *options: object) -> None:
@@ -163,12 +166,12 @@ class Run(LocalNodes):
         self.finish()
 
 
-def train(arm: str, seed: int, env_steps: int | None) -> Result:
+def train(arm: str, seed: int, env_steps: int | None, *, normalizes: bool = True) -> Result:
     """Makes one run. Returns its counters and, without a curriculum, the evaluation return of ``zpala eval``."""
     algorithm, scenario, count = arm.split(":")
     budget = env_steps or TASKS[algorithm].env_steps
     result: Result = {"arm": arm, "seed": seed, "env_steps": budget, "commit": source_commit()}
-    with Run(algorithm, int(count), seed, budget) as run:
+    with Run(algorithm, int(count), seed, budget, normalizes=normalizes) as run:
         scenarios = {"restart": run.with_restart, "sleep": run.with_sleeper, "events": run.with_events}
         scenarios.get(scenario, partial(run.with_fault, scenario))()
         assert max(row["cluster_env_steps"] for row in run.last_rows) >= run.budget
@@ -236,12 +239,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("arms", nargs="*", default=DEFAULT_ARMS, help=f"faults: {', '.join(FAULTS)}")
     parser.add_argument("--seeds", type=int, nargs="+", default=[11, 12, 13])
     parser.add_argument("--env-steps", type=int, help="budget of all nodes together, instead of the task's")
+    parser.add_argument("--raw", action="store_true", help="don't normalise observations; use another --data")
     parser.add_argument("--data", type=Path, default=Path("bad-nodes.jsonl"))
     options = parser.parse_args(arguments)
     for seed in options.seeds:
         for arm in options.arms:
             if not select(read_results(options.data), arm=arm, seed=seed):
-                result = train(arm, seed, options.env_steps)
+                result = train(arm, seed, options.env_steps, normalizes=not options.raw)
                 append_result(options.data, result)
                 print(result, flush=True)
     results = read_results(options.data)
