@@ -128,7 +128,7 @@ def test_a_run_names_the_settings_that_it_needs_and_resumes_with_them(processes:
 
 def test_checkpoints_and_evaluations_have_the_model_with_which_the_node_acts(processes: Processes) -> None:
     """With a growing batch, an update adds the last update's step, whose averaging arrives only afterwards."""
-    options = ["--env=CartPole-v1", "--workers=1", "--set=algorithm.optimizer=soap", "--set=gossip.max_staleness=2"]
+    options = ["--env=CartPole-v1", "--set=algorithm.scale_with_nodes=growing_batch", "--set=gossip.max_staleness=2"]
     options += ["--algorithm=tests.node.recording:ActingLog", "--total-env-steps=1000000000", "--eval-every=600"]
     options += (
         "--set=run.checkpoint_interval_s=0.01",
