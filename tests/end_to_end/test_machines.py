@@ -199,7 +199,7 @@ def survive_everything(tmp_path: Path, processes: Processes, cut_s: float) -> No
         wait_until(lambda: not place.leftovers())
         wait_until(lambda: not place.desk.processes())  # The killed launcher's ssh ends with its node.
         assert not list(tmp_path.rglob("executed"))
-        (desk.folder / "data/length.txt").write_text("1")
+        (desk.folder / "data/length.txt").write_text("30")  # A lower return would cause a warning of its own.
         assert "warning" not in desk.result("eval", "runs/latest/best", "--episodes", 1).lower()
 
 

@@ -360,8 +360,8 @@ def _describe_gap(checkpoints: Sequence[Checkpoint], scores: Sequence[Score]) ->
     if training.mean() - greedy.mean() > max(GAP_ERRORS * error, GAP_SHARE * abs(training.mean())):
         return [
             f"The return is {format_return(greedy.mean())} with the best actions, but was "
-            f"{format_return(training.mean())} in training, which samples its actions. To sample them in evaluations, "
-            "use zpala eval --stochastic, or --set run.eval_stochastic=true during training."
+            f"{format_return(training.mean())} in training, which samples its actions. To see whether sampling "
+            "explains that, use zpala eval --stochastic, or --set run.eval_stochastic=true during training."
         ]
     return []
 
