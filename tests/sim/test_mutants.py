@@ -129,7 +129,7 @@ def test_averaging_without_the_plausibility_rule(monkeypatch: pytest.MonkeyPatch
     seed = next(seed for seed in seeds if bad_nodes.Story(seed).size == max(bad_nodes.FAULTS[fault].sizes))
     assert bad_nodes.simulate(seed).violations == []
     monkeypatch.setattr(plausibility, "find_evidence", lambda *arguments: [])
-    monkeypatch.setattr(exchange, "outdated_side", lambda *arguments: None)
+    monkeypatch.setattr(exchange, "outdated_side", lambda *arguments, was_absent: None)
     assert any("steps from the optimum" in violation for violation in bad_nodes.simulate(seed).violations)
 
 
