@@ -6,6 +6,7 @@ from tests.benchmarks import (
     allreduce,
     atari_speed,
     bad_nodes,
+    default_plan,
     defaults,
     libraries,
     lock_and_averaging,
@@ -33,6 +34,7 @@ def tables() -> dict[str, dict[str, str]]:
         "README.md": {
             "published": published.table(data("published")),
             "defaults": defaults.table(data("defaults")),
+            "default-plan": default_plan.table(data("default-plan")),
             "same-run": same_run.table(data("same-run")),
             "libraries": libraries.table(data("libraries")),
             "uneven": uneven.table(data("uneven")),
