@@ -29,8 +29,9 @@ from zpala.rl.action_spaces import MultiDiscrete
 from zpala.rl.algorithm_lookup import ALGORITHMS, build_algorithm
 from zpala.rl.learning.algorithm import Algorithm, Context, learn_from
 from zpala.rl.learning.exploration import epsilon_greedy_actions
+from zpala.rl.models.distributions import ILLEGAL, MultiCategorical
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic
+from zpala.rl.models.networks import ActionValues, ActorCritic
 from zpala.rl.observation_layout import unpack
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
@@ -179,6 +180,11 @@ def test_a_policy_is_the_softmax_of_the_legal_actions() -> None:
             torch.testing.assert_close(found.entropies[row], -(legal * legal.log()).sum())
             if mask[action]:
                 torch.testing.assert_close(found.log_probabilities[row], legal[mask[:action].sum()].log())
+
+
+def test_the_maximal_entropy_of_several_choices_counts_their_legal_combinations() -> None:
+    logits = torch.tensor([[0.3, -1.0, 2.0, 0.0, 1.0], [0.3, ILLEGAL, 2.0, ILLEGAL, 1.0]])
+    torch.testing.assert_close(MultiCategorical([2, 3]).max_entropies(logits), torch.tensor([6.0, 2.0]).log())
 
 
 @pytest.mark.parametrize("name", ["auto", "mlp"])

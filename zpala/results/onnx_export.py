@@ -31,7 +31,8 @@ from zpala.results.output_files import writing
 from zpala.results.policy import Policy
 from zpala.results.rollouts import load_agent
 from zpala.rl.learning.algorithm import Algorithm
-from zpala.rl.models.networks import ILLEGAL, ActionValues, ActorCritic
+from zpala.rl.models.distributions import ILLEGAL
+from zpala.rl.models.networks import ActionValues, ActorCritic
 from zpala.rl.spec import CONTROLLER_ACTION, MASK
 from zpala.runs.trained_models import load_trained
 from zpala.system.global_state import torch_threads

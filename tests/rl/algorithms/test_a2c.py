@@ -17,10 +17,12 @@ from tests.rl.rollouts import (
     network_of,
     play,
     spec,
+    train,
 )
 from zpala.rl.algorithms.a2c import A2C, A2CSettings, a2c_loss
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.policy_gradient_base import DRAWS
+from zpala.rl.observation_layout import unpack
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
 
@@ -118,6 +120,44 @@ class Constant:
         }
         tensors["value.bias"].fill_(value)
         agent.flat.load(tensors)
+
+
+@pytest.mark.parametrize(("progress", "target"), [(0.0, 0.9), (0.5, 0.5)])
+def test_the_entropy_is_steered_towards_its_target_from_both_sides(progress: float, target: float) -> None:
+    """The legal actions have the probabilities 3/4 and 1/4, which is 81 % of their maximal entropy.
+
+    All advantages are 0, so only the entropy has a gradient.
+    """
+    masked = spec(num_actions=3).with_masks()
+    assert masked.masked is not None
+    agent = agent_of(A2C, A2CSettings(entropy_coefficient=0.1, target_entropy_share=(0.9, 0.1)), masked)
+    Constant(agent, 0.0)
+    bias = agent.flat.named_parameters()["policy.bias"]
+    bias.copy_(torch.tensor([math.log(3.0), 0.0, 5.0]))
+    rollout = Rollout(masked, 1, 2)
+    rollout.observations.zero_()
+    masks = unpack(masked.masked, rollout.observation(0, 0, 2))["action_mask"]
+    masks[...] = [[1, 1, 0], [1, 1, 1]]
+    rollout.valid.copy_(torch.tensor([[True, False]]))
+    rollout.terminated.fill_(True)
+    act_everywhere(agent, rollout, progress)
+    agent.update(rollout, 0.0, progress)
+
+    entropy = 0.75 * math.log(4 / 3) + 0.25 * math.log(4)
+    weight = 0.1 * 4 * (target - entropy / math.log(2))
+    expected = [weight * p * (math.log(p) + entropy) for p in (0.75, 0.25)]
+    gradient = agent.flat.gradients[agent.flat.span(agent.network.policy)]
+    assert gradient[gradient != 0].tolist() == pytest.approx(expected, rel=1e-4)
+
+
+def test_a_target_for_the_entropy_leaves_continuous_actions_alone() -> None:
+    parameters = []
+    for target in (0.0, 0.5):
+        agent, environments = agent_for(A2C, A2CSettings(target_entropy_share=target), "Aim")
+        train(agent, environments, 2, 1e-2)
+        environments.close()
+        parameters.append(agent.flat.parameters)
+    assert torch.equal(*parameters)
 
 
 def test_a_constant_value_makes_the_value_loss_known() -> None:

@@ -15,11 +15,12 @@ from dataclasses import replace
 from typing import ClassVar, NamedTuple
 
 import torch
+from pydantic import Field
 from torch import Tensor
 
-from zpala.rl.learning.algorithm import Statistics
+from zpala.rl.learning.algorithm import Context, Statistics
 from zpala.rl.learning.executor import Fixed
-from zpala.rl.learning.hyperparameters import OptimizerName, ScalingRule, Schedule
+from zpala.rl.learning.hyperparameters import OptimizerName, ScalingRule, Schedule, Weight, value_at
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
 from zpala.rl.learning.policy_gradient_base import (
     PolicyGradient,
@@ -30,6 +31,9 @@ from zpala.rl.learning.policy_gradient_base import (
 from zpala.rl.learning.returns import ReturnInputs, discounts, lambda_returns, mean_weights
 from zpala.rl.models.distributions import LogProbsAndEntropy
 from zpala.rl.rollout import Rollout
+
+# If the entropy is this share of its maximum below the target, its weight is the whole ``entropy_coefficient``.
+ENTROPY_GAP = 0.25
 
 
 class A2CSettings(PolicyGradientSettings):
@@ -44,6 +48,11 @@ class A2CSettings(PolicyGradientSettings):
     optimizer: OptimizerName = "rmsprop"
     lr: Schedule = (7e-4, 0.0)
     scale_with_nodes: ScalingRule = True  # type: ignore[assignment]  # PPO shares the base, but not this rule.
+    target_entropy_share: Weight = Field(
+        0.0,
+        description="Steer the entropy of discrete actions towards this share of its maximum; accepts a schedule, like "
+        "lr. The entropy's weight is then entropy_coefficient x 4 x (target - current share). 0: no target.",
+    )
 
 
 class A2C(PolicyGradient):
@@ -63,6 +72,15 @@ class A2C(PolicyGradient):
     STATISTICS: ClassVar[tuple[str, ...]] = ("policy_loss", "value_loss", "entropy", "explained_variance", "grad_norm")
     Settings = A2CSettings
     settings: A2CSettings
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._target_entropy_share = torch.zeros((), dtype=torch.float32, device=self.device)
+
+    def begin(self, rollout: Rollout, progress: float) -> None:
+        """Draws a rollout's noise, and evaluates the schedules of the entropy."""
+        super().begin(rollout, progress)
+        self._target_entropy_share.fill_(value_at(self.settings.target_entropy_share, progress))
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         """Makes one optimiser step from the whole rollout, unless it has no valid step."""
@@ -91,11 +109,29 @@ class A2C(PolicyGradient):
             settings.gae_lambda,
         ).flatten()
         valid = batch.valid.flatten()
-        loss = a2c_loss(evaluated, values, returns, valid, settings, self._entropy_coefficient)
+        entropy_coefficient = self._entropy_coefficient
+        if settings.target_entropy_share and (maxima := self.policy.max_entropies(outputs)) is not None:
+            factor = entropy_steering(evaluated.entropies.detach(), maxima, valid, self._target_entropy_share)
+            entropy_coefficient = entropy_coefficient * factor
+        loss = a2c_loss(evaluated, values, returns, valid, settings, entropy_coefficient)
         total = self._with_penalty(loss.total, outputs, returns - values.detach(), valid)
         explained = explained_variance(values.detach(), returns, valid)
         statistics = (loss.policy, loss.value, loss.entropy, explained)
         return backward_and_clip(self.flat, total, self.max_grad_norm, statistics)
+
+
+def entropy_steering(entropies: Tensor, max_entropies: Tensor, valid: Tensor, target_share: Tensor) -> Tensor:
+    """Returns the factor of the entropy coefficient that steers a rollout's mean entropy, as a f32 scalar.
+
+        factor = (target_share - mean(entropies) / mean(max_entropies)) / ENTROPY_GAP
+
+    A constant coefficient keeps the policy almost uniform if a game's advantages are small, and lets it collapse if
+    they are large. This factor is negative above the target, and grows below it. It has no state, so all nodes follow
+    the same rule. The means are over the valid steps, and the tensors except for the target have the shape [B].
+    """
+    weights = mean_weights(valid)
+    share = torch.dot(entropies, weights) / torch.dot(max_entropies, weights).clamp(min=1e-8)
+    return (target_share - share) / ENTROPY_GAP
 
 
 class A2CLoss(NamedTuple):

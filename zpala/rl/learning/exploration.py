@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from zpala.rl.learning.hyperparameters import Schedule, schedule_points, value_at
-from zpala.rl.models.networks import ILLEGAL
+from zpala.rl.models.distributions import ILLEGAL
 
 # The epsilon of a stochastic evaluation, from the table of hyperparameters in Mnih et al. 2015.
 EVALUATION_EPSILON = 0.05

@@ -25,6 +25,10 @@ from torch.nn import functional
 
 from zpala.rl.action_spaces import NO_BOUND, ActionSpace, Box, Discrete, MultiDiscrete
 
+# The logit or value of a forbidden action. It is finite, because entropies and targets multiply
+# it by 0.
+ILLEGAL = -1e30
+
 
 class LogProbsAndEntropy(NamedTuple):
     """The log-probabilities f32[B] of sampled actions, and the entropies f32[B] of their distributions."""
@@ -70,6 +74,10 @@ class Distribution(ABC):
     def evaluate(self, outputs: Tensor, draws: Tensor) -> LogProbsAndEntropy:
         """Returns the log-probabilities or log-densities of ``draws``, and the entropies."""
 
+    def max_entropies(self, outputs: Tensor) -> Tensor | None:
+        """Returns the entropies f32[B] of uniform distributions over the legal actions; None for continuous ones."""
+        return None
+
     def actions(self, draws: Tensor) -> Tensor:
         """Converts the distribution's raw samples ``draws`` to actions for the environment, for example with tanh."""
         return draws
@@ -111,6 +119,9 @@ class Categorical(Distribution):
         chosen = log_policy.gather(-1, draws.unsqueeze(-1)).squeeze(-1)
         return LogProbsAndEntropy(chosen, -(log_policy.exp() * log_policy).sum(-1))
 
+    def max_entropies(self, outputs: Tensor) -> Tensor:
+        return (outputs != ILLEGAL).sum(-1).clamp(min=1).log()
+
     def describe(self) -> str:
         return str(self.outputs)
 
@@ -144,6 +155,11 @@ class MultiCategorical(Distribution):
             torch.stack([part.log_probabilities for part in parts]).sum(0),
             torch.stack([part.entropies for part in parts]).sum(0),
         )
+
+    def max_entropies(self, outputs: Tensor) -> Tensor:
+        logits = torch.split(outputs, self._sizes, dim=-1)
+        entropies = [part.max_entropies(part_logits) for part, part_logits in zip(self._parts, logits, strict=True)]
+        return torch.stack(entropies).sum(0)
 
     def describe(self) -> str:
         return "+".join(map(str, self._sizes))

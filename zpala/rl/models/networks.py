@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from zpala.rl.action_spaces import Box, Discrete
 from zpala.rl.models.activation_cache import ActivationCache, ImageScaling
-from zpala.rl.models.distributions import Distribution, Gaussian, SquashedGaussian, distribution_for
+from zpala.rl.models.distributions import ILLEGAL, Distribution, Gaussian, SquashedGaussian, distribution_for
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.lstm import LSTM
 from zpala.rl.models.normalizer import STATISTICS, BackgroundSubtraction, Normalizer
@@ -40,10 +40,6 @@ from zpala.rl.models.trunks import (
 )
 from zpala.rl.models.user_network import UserTrunk
 from zpala.rl.spec import EnvironmentSpec
-
-# The logit or value of a forbidden action. It is finite, because entropies and targets multiply
-# it by 0.
-ILLEGAL = -1e30
 
 Heads = Literal["actor_critic", "action_values", "twin_critics"]
 # The limits of a log standard deviation that the network outputs, from the code of Haarnoja et al.
