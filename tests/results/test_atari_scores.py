@@ -15,7 +15,7 @@ from zpala.config.precedence import load_config
 from zpala.environments.adapters import atari
 from zpala.environments.settings import EnvironmentConfig
 from zpala.errors import RunDirectoryError
-from zpala.results.atari_scores import ATARI_5, game_name, human_normalized, summarise
+from zpala.results.atari_scores import ATARI_3, ATARI_5, game_name, human_normalized, summarise
 from zpala.results.curves import read_runs
 from zpala.results.evaluate import EvaluationOptions, evaluate_runs
 from zpala.results.multi_game_eval import evaluate_games
@@ -65,6 +65,21 @@ def test_atari_5_of_published_returns(returns: list[float], percent: int) -> Non
     assert 100 * estimate == pytest.approx(percent, abs=0.6)
 
 
+@pytest.mark.parametrize(
+    ("returns", "percent"),
+    [
+        ([7067, 6239, 4596], 35),
+        ([18400, 5160, 5890], 48),  # SLM Lab's PPO
+        ([24430, 5523, 7576], 59),  # DreamerV3's PPO
+        ([21329, 8814, 4878], 76),  # Dopamine's Rainbow
+    ],
+)
+def test_atari_3_needs_only_its_three_games(returns: list[float], percent: int) -> None:
+    summary = summarise(dict(zip(ATARI_3, returns, strict=True)))
+    assert list(summary) == ["median", "Atari-3"]
+    assert round(100 * summary["Atari-3"]) == percent
+
+
 def test_the_median_is_of_all_games_that_the_human_has_played() -> None:
     """These are the returns of random play, of the human, and twice as far from random play."""
     assert summarise({"qbert": 163.9, "pong": 14.6, "phoenix": 13723.8, "tetris": 5}) == {"median": pytest.approx(1)}
@@ -90,11 +105,11 @@ def test_a_plot_has_a_panel_for_each_game_and_a_summary_where_the_shortest_run_e
     assert "sticky actions (0.25): training return after 1,000 env_steps" in text
     assert ["battle_zone", "24,283.8", "62.9%", "2", "runs"] in [line.split() for line in text.splitlines()]
     assert text.count("human-normalised: ") == 1
-    assert "median 128.5%, Atari-5 76.5%" in text
+    assert "median 128.5%, Atari-3 65.4%, Atari-5 76.5%" in text
     svg = (tmp_path / "games.svg").read_text()
     assert svg.count('<g id="axes_') == 6
     assert all(f"<!-- {game} -->" in svg for game in ATARI_5)
-    assert "median 128.5%, Atari-5 76.5%" in plot_runs([tmp_path / "games.csv"], out=None)
+    assert "median 128.5%, Atari-3 65.4%, Atari-5 76.5%" in plot_runs([tmp_path / "games.csv"], out=None)
 
 
 def test_a_plot_never_summarises_two_protocols_together(tmp_path: Path) -> None:

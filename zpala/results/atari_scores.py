@@ -19,8 +19,10 @@ from zpala.environments.settings import EnvironmentConfig
 from zpala.runs.manifest import Manifest
 
 # The weights of Aitchison et al. 2023, "Atari-5: Distilling the Arcade Learning Environment down to Five Games"
-# (arXiv 2210.02019).
+# (arXiv 2210.02019). In Double Dunk, random and human play differ by only two points, so it can inflate Atari-5.
+ATARI_3 = {"battle_zone": 0.3706, "name_this_game": 0.5133, "phoenix": 0.1015}
 ATARI_5 = {"battle_zone": 0.3820, "double_dunk": 0.0679, "name_this_game": 0.3108, "phoenix": 0.1241, "qbert": 0.0805}
+SUBSETS = {"Atari-3": ATARI_3, "Atari-5": ATARI_5}
 # These settings may differ between repetitions of an experiment.
 _REPETITION_SETTINGS = ("run.seed", "run.target", "run.target_return")
 
@@ -81,16 +83,17 @@ def reference_scores() -> Mapping[str, tuple[float, float]]:
 
 
 def summarise(returns: Mapping[str, float]) -> dict[str, float]:
-    """Returns the "median" of the human-normalised ``returns`` by game, and "Atari-5" if its five games are present.
+    """Returns the "median" of the human-normalised ``returns`` by game, and the score of each complete subset.
 
-    Atari-5 estimates the median of all 57 games. In percent, it is 10^s - 1, where s is the weighted
+    The ``SUBSETS`` estimate the median of all 57 games. In percent, a score is 10^s - 1, where s is the weighted
     sum of log10(1 + max(0, human-normalised score in percent)). Here, 1 stands for 100 %.
     """
     scores = {game: score for game, value in returns.items() if (score := human_normalized(game, value)) is not None}
     summary = {"median": statistics.median(scores.values())} if scores else {}
-    if ATARI_5.keys() <= scores.keys():
-        exponent = sum(weight * math.log10(1 + 100 * max(0, scores[game])) for game, weight in ATARI_5.items())
-        summary["Atari-5"] = (10**exponent - 1) / 100
+    for name, weights in SUBSETS.items():
+        if weights.keys() <= scores.keys():
+            exponent = sum(weight * math.log10(1 + 100 * max(0, scores[game])) for game, weight in weights.items())
+            summary[name] = (10**exponent - 1) / 100
     return summary
 
 
@@ -103,7 +106,8 @@ def describe_summary(heading: str, returns: Mapping[str, float], runs: Mapping[s
         lines.append(f"  {game:<{width}}  {value:>11,.1f}  {human_normalized(game, value):>8.1%}  {count}")
     summary = ", ".join(f"{name} {score:.1%}" for name, score in summarise(returns).items())
     lines.append(f"  human-normalised: {summary}")
-    absent = [game for game in ATARI_5 if game not in returns]
-    if 0 < len(absent) < len(ATARI_5) / 2:
-        lines.append(f"  Atari-5 also needs {' and '.join(absent)}.")
+    for name, weights in SUBSETS.items():
+        absent = [game for game in weights if game not in returns]
+        if len(absent) == 1:
+            lines.append(f"  {name} also needs {absent[0]}.")
     return lines

@@ -360,14 +360,14 @@ def _add_legend(axes: Axes) -> None:
 def _draw_benchmarks(axes: Axes, benchmarks: Sequence[_Benchmark], colours: Mapping[str, str]) -> None:
     for benchmark in benchmarks:
         summaries = [summarise(benchmark.returns_at(index)) for index in range(len(benchmark.x))]
-        for name in summaries[0]:
+        for name, line_style in zip(summaries[0], ("-", "--", ":"), strict=False):
             percent = [100 * summary[name] for summary in summaries]
             text = f"median of {len(benchmark.returns)}" if name == "median" else name
             axes.plot(
                 benchmark.x,
                 percent,
                 color=colours[benchmark.label],
-                linestyle="-" if name == "median" else "--",
+                linestyle=line_style,
                 linewidth=2.2,
                 label=f"{LABEL_PREFIX}{benchmark.name}: {text}",
             )
