@@ -14,6 +14,7 @@ import argparse
 import json
 import math
 import re
+import shlex
 import statistics
 import subprocess
 import time
@@ -118,7 +119,7 @@ def train(run: Run, directory: Path, stop_at: int | None) -> None:
 
     A smaller budget would end the run, too, but it would also shorten the learning rate's schedule.
     """
-    arguments = ["launch", *run.options.split(), "--run-dir", str(directory)]
+    arguments = ["launch", *shlex.split(run.options), "--run-dir", str(directory)]
     print("zpala", *arguments, flush=True)
     new_rows = NewRows(directory / "nodes/n0")
     launch = subprocess.Popen([*ZPALA, *arguments])
@@ -134,15 +135,20 @@ def train(run: Run, directory: Path, stop_at: int | None) -> None:
         raise SystemExit(launch.returncode)
 
 
-def evaluation_returns(node: Path) -> list[float]:
-    """Plays new episodes with a node's last model, which samples its actions as in PAAC's test.py."""
-    (score,) = zpala.evaluate(node, stochastic=True).scores
+def evaluation_returns(node: Path, episodes: int = 30, *, stochastic: bool = True) -> list[float]:
+    """Plays new episodes with a node's last model. By default, it samples its actions as in PAAC's test.py."""
+    (score,) = zpala.evaluate(node, episodes=episodes, stochastic=stochastic).scores
     return [outcome["return"] for outcome in score.outcomes]
 
 
 def cpu_seconds(node: Path) -> float:
     rows = pairwise(read_rows(node / "metrics.jsonl"))
     return math.fsum(max(0.0, row["time_s"] - last["time_s"]) * row.get("system/cpu_share", 0.0) for last, row in rows)
+
+
+def run_commit(node: Path) -> str:
+    commit: str | None = json.loads((node / "run.json").read_text(encoding="utf-8"))["commit"]
+    return (commit or "")[:8]
 
 
 def read_run(name: str, run: Run, directory: Path, stored: Sequence[Result] = ()) -> Result:
@@ -152,7 +158,7 @@ def read_run(name: str, run: Run, directory: Path, stored: Sequence[Result] = ()
     """
     rows = kept_rows(directory)
     node = directory / "nodes/n0"
-    commit = (json.loads((node / "run.json").read_text(encoding="utf-8"))["commit"] or "")[:8]
+    commit = run_commit(node)
     env_steps = rows[-1]["cluster_env_steps"]
     if recorded := select(stored, name=name, is_over=True, env_steps=env_steps, commit=commit):
         return recorded[0]

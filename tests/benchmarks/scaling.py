@@ -1,6 +1,7 @@
 """Measures how much sooner more nodes learn, on a machine with fewer cores than nodes.
 
     python -m tests.benchmarks.scaling speed-up    # 1, 4 and 16 nodes on three games, and further arms on Breakout
+    python -m tests.benchmarks.scaling sticky      # 1 and 16 nodes on Boxing and Breakout, with sticky actions
     python -m tests.benchmarks.scaling atari-5     # 16 nodes with sticky actions, 2.5 million env_steps
     python -m tests.benchmarks.scaling qbert       # one node, 10 million env_steps
     python -m tests.benchmarks.scaling minatar     # 1, 4 and 8 nodes, with and without the rule (pip install minatar)
@@ -125,6 +126,11 @@ TASKS = {
         replace(atari("Breakout", 16), has_rule=False, env_steps=2_400_000),
         atari("Breakout", 32),
         replace(atari("Breakout", 16), link_mbit=100),
+    ],
+    "sticky": [
+        replace(atari(game, nodes), game=f"sticky-{game}", env=f"ALE/{game}-v5")
+        for game in ("Boxing", "Breakout")
+        for nodes in (1, 16)
     ],
     "atari-5": [
         Arm(f"sticky-{game}", f"ALE/{game}-v5", 16, 2_500_000, checkpoints=0) for game in ATARI_5_GAMES.values()
@@ -414,8 +420,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         time_in_rounds([arm for arm in arms.values() if arm.game == game], options.data)
     measure(chosen, options.seeds, options.data, options.runs, options.episodes)
     results = read_results(options.data)
-    tables = {"speed-up": table, "atari-5": atari_5_table, "qbert": qbert_table, "minatar": rule_table}
-    print(tables[options.task](results))
+    tables = {"atari-5": atari_5_table, "qbert": qbert_table, "minatar": rule_table}
+    print(tables.get(options.task, table)(results))
     draw(results, options.data.with_suffix(".png"))
 
 

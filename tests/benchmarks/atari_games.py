@@ -1,0 +1,241 @@
+"""Trains the preset ``pala`` on Atari games with sticky actions, and compares it with published learners.
+
+    python -m tests.benchmarks.atari_games atari3     # the games of Atari-3, two seeds, 2.5 million env_steps
+    python -m tests.benchmarks.atari_games further    # six games drawn at random, 1 million env_steps
+    python -m tests.benchmarks.atari_games other --games Breakout Pong --env-steps 1000000 --set algorithm.gamma=0.997
+    python -m tests.benchmarks.atari_games tables     # trains nothing
+
+Each run is one ``zpala launch``, with one thread per node. Its last model then plays new episodes, once with sampled
+and once with greedy actions. atari_games.csv has the published returns and their sources.
+
+Each result is appended to the data file at once, and those that it has are not repeated, whatever their commit. After
+Ctrl-C or a crash, repeat the command to resume. To use several cores, start the same command several times.
+"""
+
+from __future__ import annotations
+
+import argparse
+import csv
+import fcntl
+import math
+import random
+import re
+import shlex
+import statistics
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import product
+from pathlib import Path
+
+from tests.benchmarks import papers
+from tests.benchmarks.nodes import learning_curve
+from tests.benchmarks.results import Result, append_result, markdown_table, number, read_results, select
+from zpala.environments.settings import EnvironmentConfig
+from zpala.results.atari_scores import game_name, summarise
+from zpala.system.global_state import torch_threads
+
+CURVE_POINTS = 50
+PLAYS = ("sampled", "greedy")
+PPO = "PPO (SLM Lab)"
+DRAW_SEED = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Experiment:
+    games: Sequence[str]
+    env_steps: int
+    seeds: Sequence[int]
+
+
+def published_returns(env_steps: int) -> dict[str, dict[str, float]]:
+    """Returns the published returns after ``env_steps``, by method and game."""
+    returns: dict[str, dict[str, float]] = defaultdict(dict)
+    for row in csv.DictReader(Path(__file__).with_suffix(".csv").read_text(encoding="utf-8").splitlines()):
+        if int(row["env_steps"]) == env_steps:
+            returns[row["method"]][row["game"]] = float(row["return"])
+    return dict(returns)
+
+
+ATARI_3 = Experiment(("BattleZone", "NameThisGame", "Phoenix"), 2_500_000, (2001, 2002))
+# The draw is among the 13 games that have PPO's return after 1 million env_steps in atari_games.csv.
+FURTHER_GAMES = sorted(random.Random(DRAW_SEED).sample(sorted(published_returns(1_000_000)[PPO]), 6))
+FURTHER = Experiment(FURTHER_GAMES, 1_000_000, (2001,))
+EXPERIMENTS = {"atari3": ATARI_3, "further": FURTHER, "other": Experiment((), 1_000_000, (2001,))}
+
+
+# ---- measuring -------------------------------------------------------------------------------------------------------
+
+
+def env_id(game: str) -> str:
+    """Returns the id with sticky actions for a game's name, such as Pong. Any other string is an id already."""
+    return f"ALE/{game}-v5" if game.isalnum() else game
+
+
+def run_key(game: str, budget: int, seed: int, nodes: int, settings: Sequence[str]) -> Result:
+    """Returns the fields that identify a run in the data file."""
+    return {"kind": "game", "game": game, "budget": budget, "seed": seed, "nodes": nodes, "settings": list(settings)}
+
+
+def launch_options(key: Result) -> str:
+    run = f"--total-env-steps {key['budget']} --seed {key['seed']} -n {key['nodes']} --workers 0"
+    settings = [word for setting in ("node.threads=1", *key["settings"]) for word in ("--set", setting)]
+    return shlex.join(["--preset", "pala", "--env", env_id(key["game"]), *run.split(), *settings])
+
+
+def directory_name(key: Result) -> str:
+    words = [key["game"], str(key["budget"]), f"n{key['nodes']}", f"s{key['seed']}", *key["settings"]]
+    return re.sub(r"[^\w.=-]", "_", "-".join(words))
+
+
+@contextmanager
+def claim(directory: Path) -> Iterator[bool]:
+    """Yields whether this process may make the run in ``directory``, because no other one is making it."""
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    with directory.with_name(f"{directory.name}.lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            is_claimed = True
+        except BlockingIOError:
+            is_claimed = False
+        yield is_claimed
+
+
+@torch_threads(1)  # An evaluation must not take the core of another run.
+def train_and_evaluate(key: Result, directory: Path, episodes: int) -> Result:
+    """Starts or resumes a run. Its times cover the training only, and its curve has the training return."""
+    options = launch_options(key)
+    if not papers.is_over(directory, stop_at=None):
+        papers.train(papers.Run(options), directory, stop_at=None)
+    if not papers.is_over(directory, stop_at=None):
+        raise SystemExit(f"{directory} was stopped before its end. Repeat the command to resume it.")
+    rows = papers.kept_rows(directory)
+    first_node = directory / "nodes/n0"
+    return key | {
+        "command": f"zpala launch {options}",
+        "commit": papers.run_commit(first_node),
+        "env_steps": rows[-1]["cluster_env_steps"],
+        "cpu_s": round(sum(map(papers.cpu_seconds, directory.glob("nodes/*"))), 1),
+        "wall_minutes": round(rows[-1]["time_s"] / 60, 2),
+        "sampled": papers.evaluation_returns(first_node, episodes, stochastic=True),
+        "greedy": papers.evaluation_returns(first_node, episodes, stochastic=False),
+        "curve": learning_curve(rows, CURVE_POINTS),
+    }
+
+
+def measure(keys: Sequence[Result], data: Path, folder: Path, episodes: int) -> None:
+    """Appends the runs that ``data`` lacks, except those that another process is making."""
+    for key in keys:
+        directory = folder / directory_name(key)
+        with claim(directory) as is_claimed:
+            if is_claimed and not select(read_results(data), **key):
+                append_result(data, train_and_evaluate(key, directory, episodes))
+
+
+# ---- reporting -------------------------------------------------------------------------------------------------------
+
+
+def runs_by_game(results: Sequence[Result], experiment: Experiment) -> dict[str, list[Result]]:
+    """Returns the runs of the unchanged preset with the experiment's budget and seeds."""
+    runs = select(results, kind="game", budget=experiment.env_steps, settings=[])
+    return {
+        game: [run for run in select(runs, game=game) if run["seed"] in experiment.seeds] for game in experiment.games
+    }
+
+
+def mean_return(runs: Sequence[Result], play: str) -> float:
+    return statistics.fmean(statistics.fmean(run[play]) for run in runs)
+
+
+def with_error(returns: Sequence[float]) -> str:
+    """Returns the mean and its standard error."""
+    return f"{number(statistics.fmean(returns))} ± {number(statistics.stdev(returns) / math.sqrt(len(returns)))}"
+
+
+def atari_3_row(learner: str, returns: Mapping[str, float]) -> list[str]:
+    by_rom = {game_name(EnvironmentConfig(id=env_id(game))): value for game, value in returns.items()}
+    score = summarise(by_rom).get("Atari-3")
+    cells = [number(returns[game]) if game in returns else "" for game in ATARI_3.games]
+    return [learner, *cells, "" if score is None else f"{100 * score:.0f} %"]
+
+
+def atari_3_table(results: Sequence[Result]) -> str:
+    """Compares each game's mean over the seeds with the published learners. A game that lacks a seed stays empty."""
+    runs = runs_by_game(results, ATARI_3)
+    complete = [game for game in runs if {run["seed"] for run in runs[game]} == set(ATARI_3.seeds)]
+    learners = {f"`pala`, {play} actions": {game: mean_return(runs[game], play) for game in complete} for play in PLAYS}
+    learners |= published_returns(ATARI_3.env_steps)
+    rows = [atari_3_row(learner, returns) for learner, returns in learners.items()]
+    return markdown_table(["after 2.5 million env_steps", *ATARI_3.games, "Atari-3"], rows)
+
+
+def further_table(results: Sequence[Result]) -> str:
+    """Compares sampled actions with PPO's training return on each of the drawn games, even if it has no run yet."""
+    rows = []
+    for game, runs in runs_by_game(results, FURTHER).items():
+        published = published_returns(FURTHER.env_steps)[PPO][game]
+        if not runs:
+            rows.append([game, "", "", number(published), ""])
+            continue
+        winner = "`pala`" if mean_return(runs, "sampled") > published else "PPO"
+        rows.append([game, *(number(mean_return(runs, play)) for play in PLAYS), number(published), winner])
+    headings = ["after 1 million env_steps", "`pala`, sampled actions", "greedy actions", PPO]
+    return markdown_table([*headings, "higher with sampled actions"], rows)
+
+
+def runs_table(results: Sequence[Result]) -> str:
+    rows = [
+        [
+            run["game"],
+            " ".join(f"`{setting}`" for setting in run["settings"]),
+            run["nodes"],
+            run["seed"],
+            f"{run['env_steps']:,}",
+            *(with_error(run[play]) for play in PLAYS),
+            number(run["wall_minutes"]),
+            number(run["cpu_s"] / 60),
+            number(1000 * run["cpu_s"] / run["env_steps"]),
+        ]
+        for run in sorted(select(results, kind="game"), key=directory_name)
+    ]
+    headings = ["game", "changed settings", "nodes", "seed", "env_steps", "sampled actions", "greedy actions"]
+    return markdown_table([*headings, "minutes", "CPU minutes", "CPU ms per env_step"], rows)
+
+
+def tables(results: Sequence[Result]) -> dict[str, str]:
+    """Returns all tables, by the names that a results page gives them."""
+    return {
+        "atari-3": atari_3_table(results),
+        "further-games": further_table(results),
+        "atari-runs": runs_table(results),
+    }
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("task", choices=[*EXPERIMENTS, "tables"])
+    parser.add_argument("--games", nargs="+", help="names such as Pong, or the ids of any environments")
+    parser.add_argument("--env-steps", type=int, help="the budget of each run, over which the learning rate falls")
+    parser.add_argument("--seeds", type=int, nargs="+")
+    parser.add_argument("--nodes", type=int, default=1)
+    parser.add_argument("--set", action="append", default=[], metavar="NAME=VALUE", help="changes a setting of pala")
+    parser.add_argument("--episodes", type=int, default=30, help="new episodes of each evaluation")
+    parser.add_argument("--runs", type=Path, default=Path("runs/atari-games"), help="folder of the run directories")
+    parser.add_argument("--data", type=Path, default=Path("atari-scores.jsonl"))
+    options = parser.parse_args(arguments)
+    if options.episodes < 2:
+        parser.error("--episodes: a standard error needs at least 2")
+    if experiment := EXPERIMENTS.get(options.task):
+        games = options.games or experiment.games
+        if not games:
+            parser.error(f"{options.task} needs --games")
+        budget = options.env_steps or experiment.env_steps
+        pairs = product(options.seeds or experiment.seeds, games)
+        keys = [run_key(game, budget, seed, options.nodes, options.set) for seed, game in pairs]
+        measure(keys, options.data, options.runs, options.episodes)
+    print(*tables(read_results(options.data)).values(), sep="\n\n")
+
+
+if __name__ == "__main__":
+    main()
