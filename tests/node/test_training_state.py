@@ -39,7 +39,7 @@ from zpala.transport.topology_files import load_topology
 
 TRAINED = 7  # Every entry of a trained node has this value.
 VECTORS = {"parameters", "optimizer"}
-OF_MODEL = {*VECTORS, "optimizer_steps", "kept attribute", "marks", "reward scale", "cluster time"}
+OF_MODEL = {*VECTORS, "optimizer_steps", "kept attribute", "marks", "reward scale", "cluster time", "returns differ"}
 OF_RUN = {*OF_MODEL, "observation scale", "version", "callbacks"}
 
 
@@ -75,6 +75,7 @@ class Node:
         state.callbacks.state = {"Mine": [TRAINED]}
         state.report.load_state({**state.report.state(0.0), "worst": {"return": TRAINED}})
         state.report.load_cluster_time(TRAINED)
+        state.report.learning_check.returns_differ = True
         return self
 
     def trained_entries(self) -> set[str]:
@@ -88,6 +89,7 @@ class Node:
             "reward scale": decoded(self.statistics("return_rms")["count"]),
             "observation scale": decoded(self.statistics("obs_rms")["count"]),
             "cluster time": state.report.cluster_time_s(0.0),
+            "returns differ": TRAINED if state.report.learning_check.returns_differ else 0,
             "version": state.run.history.version,
             "callbacks": state.callbacks.state.get("Mine", [0])[0],
             "target network": -self.target[0],

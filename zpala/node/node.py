@@ -487,11 +487,19 @@ class Node:
         """Runs the callbacks, and returns whether one of them ends the run."""
         self._callbacks.updated(self.report.take_episodes(), self._progress.fraction)
         self._setup.algorithm.executor.updated(time.monotonic())
+        self._check_learning()
         # The writer thread may have finished a checkpoint since the last update.
         if self._saver.last != self._announced:
             self._announced = self._saver.last
             self._callbacks.call("on_checkpoint", self._announced)
         return self._callbacks.stopped
+
+    def _check_learning(self) -> None:
+        check = self.report.learning_check
+        view = self._connection.view
+        if view.return_count:  # Perhaps only a peer has found a reward.
+            check.see_return(view.return_mean)
+        check.warn_if_due(is_lowest_rank=view.lowest_rank == self._setup.claim.rank)
 
     def _after_averaging(self) -> None:
         """Starts the evaluation and the checkpoint that are due."""

@@ -67,6 +67,7 @@ class Updater:
             rollout, statistics.named, self._progress.cluster_env_steps + self._progress.open_env_steps
         )
         self._reward_size.check(rollout)
+        self.report.learning_check.see_update(rollout, statistics.named)
         self.report.updated(statistics, lr, self._lr_factor)
         return time.monotonic() - began_at
 

@@ -20,6 +20,7 @@ from zpala.environments.adapters.episode_metrics import MetricFilter, metric_mea
 from zpala.environments.stepping.episodes import Episode
 from zpala.experience.progress_counters import ProgressCounters
 from zpala.gossip.messages import EpisodeMeans, MetricMean
+from zpala.node.reporting.learning_check import LearningCheck
 from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.rollout import Rollout
 from zpala.system.memory import used_bytes
@@ -93,6 +94,7 @@ class MetricsAggregator:
         targets: Sequence[ScoreMetric] = (),
     ) -> None:
         self.progress = progress
+        self.learning_check = LearningCheck(progress)
         self._frame_skip = frame_skip
         self._interval_s = interval_s
         self._started = self._last_row_at = now
@@ -187,6 +189,7 @@ class MetricsAggregator:
         for episode in ended:
             self._episodes.append(self._summary_of(episode))
             self.episode_steps += episode.length
+            self.learning_check.see_return(episode.return_)
         for episode in in_order:
             self.ended.append(episode)
             self._add(self._summary_of(episode))

@@ -46,6 +46,7 @@ def training_state(
     state.add(
         "cluster_time_s", LoadScope.RUN, lambda: report.cluster_time_s(time.monotonic()), report.load_cluster_time
     )
+    state.add_attribute("returns_differ", LoadScope.RUN, report.learning_check, "returns_differ", bool)
     state.add(WRAPPERS, LoadScope.RUN_FILES, simulators.state, simulators.load_state)
     state.add("run", LoadScope.RUN_FILES, run.state, run.load_state)
     state.add("callbacks", LoadScope.RUN_FILES, lambda: callbacks.state, callbacks.load_state)
