@@ -40,7 +40,7 @@ Code = str | Callable[..., Any]  # A name, or the function or class itself.
 class TrainOptions(TypedDict, total=False):
     """The keyword arguments of ``zpala.train`` that are short names for frequent settings.
 
-    They match the options of ``zpala launch``, whose ``--help`` describes them: ``num_envs=8`` is
+    They match the options of ``zpala launch``, which the manual describes: ``num_envs=8`` is
     ``--num-envs 8``. An option that can be repeated takes a whole list or dict here, such as
     ``env_args={"size": 8}`` or ``target={"env/waiting_time": "<= 10"}``. ``lr`` may be a function
     of the run's progress, which rises from 0 to 1. Every node gets its own copy of the callbacks.

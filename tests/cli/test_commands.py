@@ -95,10 +95,16 @@ def test_the_examples_in_the_help_are_valid(run: Run, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", cli.COMMON_OPTIONS)
-def test_the_help_begins_with_examples_and_ten_options(run: Run, name: str) -> None:
-    beginning, _, rest = run(name, "--help")[1].partition("other options:")
-    assert len(re.findall(r"^  -", beginning.partition("Examples:")[2], re.MULTILINE)) == 10
-    assert "--lr X" in rest
+def test_the_help_fits_two_screens_and_names_every_option(run: Run, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "100")
+    text = run(name, "--help")[1]
+    lines = text.splitlines()
+    assert len(lines) <= 50
+    command: Any = get_command(cli.app)
+    flags = {parameter.opts[0] for parameter in command.commands[name].params if parameter.param_type_name == "option"}
+    assert flags <= set(text.split())
+    assert cli.REFERENCE in lines[-1]
+    assert not [flag for flag in flags if flag not in (ROOT / cli.REFERENCE).read_text(encoding="utf-8")]
 
 
 def test_status_without_hosts_checks_this_machine(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,6 +7,7 @@ calls one function, and imports slow modules only when it runs. Its docstring is
 from __future__ import annotations
 
 import sys
+import textwrap
 from collections.abc import Callable, Mapping
 from typing import Annotated, Any, NoReturn
 
@@ -30,22 +31,35 @@ Several machines share a token (zpala token). With a topology, and on Atari:
 Or start all nodes with one command, here, over ssh or on Slurm:
   zpala launch --peers hosts.txt --env my_env.py:make
 """
-# The help of these commands begins with the options that most people need.
+# The help of these commands describes only the options that most people need.
 COMMON_OPTIONS = {
-    "node": "--peers --env --preset --algorithm --total-env-steps --eval-every --topology --run-dir --resume --set",
-    "launch": "--env --preset --algorithm --total-env-steps --eval-every --nodes --peers --slurm --resume --set",
+    "node": "RUN.toml --peers --env --preset --algorithm --controller --total-env-steps --eval-every --topology "
+    "--name --run-dir --resume --set",
+    "launch": "RUN.toml --env --preset --algorithm --controller --total-env-steps --eval-every --nodes --peers "
+    "--slurm --ray --run-dir --resume --set",
 }
+REFERENCE = "examples/docs/reference/commands.md"
 
 
-class CommonOptionsFirstCommand(ErrorReportingCommand):
-    """A command with so many options that its help shows the common ones first."""
+class ShortHelpCommand(ErrorReportingCommand):
+    """A command with so many options that its help describes the common ones, and only names the others."""
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
-        records = {parameter.opts[0]: parameter.get_help_record(ctx) for parameter in self.get_params(ctx)}
+        parameters = {_name_of(parameter): parameter for parameter in self.params}
+        common = [parameters.pop(name) for name in COMMON_OPTIONS[str(self.name)].split()]
         with formatter.section("Common options"):
-            formatter.write_dl([records.pop(flag) for flag in COMMON_OPTIONS[str(self.name)].split()])
-        with formatter.section("Run file and other options"):
-            formatter.write_dl(list(records.values()))
+            formatter.write_dl([parameter.get_help_record(ctx) for parameter in common])
+        with formatter.section("Other options"):
+            # The formatter would break a line at a hyphen inside an option.
+            width = formatter.width - formatter.current_indent
+            for line in textwrap.wrap(" ".join(sorted(parameters)), width, break_on_hyphens=False):
+                formatter.write_text(line)
+        formatter.write_paragraph()
+        formatter.write_text(f"All options are described in {REFERENCE}, in zpala's repository.")
+
+
+def _name_of(parameter: Any) -> str:
+    return str(parameter.metavar if parameter.param_type_name == "argument" else parameter.opts[0])
 
 
 def _group(summary: str, commands: Mapping[str, Callable[..., None]]) -> typer.Typer:
@@ -58,9 +72,7 @@ def _group(summary: str, commands: Mapping[str, Callable[..., None]]) -> typer.T
         context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     )
     for name, function in commands.items():
-        group.command(name, cls=CommonOptionsFirstCommand if name in COMMON_OPTIONS else ErrorReportingCommand)(
-            function
-        )
+        group.command(name, cls=ShortHelpCommand if name in COMMON_OPTIONS else ErrorReportingCommand)(function)
     return group
 
 
