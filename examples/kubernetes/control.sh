@@ -10,7 +10,7 @@ status)
     if [ -n "$running" ]; then
         kubectl exec "$running" -- zpala status
     else
-        kubectl logs --selector app=zpala --prefix --tail 3
+        kubectl logs --selector app=zpala --prefix --tail 4
     fi
     ;;
 stop)

@@ -80,6 +80,13 @@ class Process:
         """The lines without the notices that a command prints when it takes some seconds."""
         return [line for line in self.lines if not re.search(NOTICE, line)]
 
+    @property
+    def start_lines(self) -> list[str]:
+        """The ``results`` of a node until it has a run. On a busy machine, news of slow peers may follow them."""
+        lines = self.results
+        last = next(index for index, line in enumerate(lines) if re.search("(starting|joining) run", line))
+        return lines[: last + 1]
+
     def read_on(self) -> None:
         """Reads what it has said by now."""
         while self._open and self._read(0.0):
@@ -188,6 +195,11 @@ def spread(node_directories: Sequence[Path]) -> float:
     vectors = np.stack([vector(path) for path in node_directories])
     mean = vectors.mean(axis=0)
     return float(np.linalg.norm(vectors - mean, axis=1).max() / np.linalg.norm(mean))
+
+
+def log_of(node_directory: Path) -> str:
+    """The log.txt of a node, which also has the details that the node doesn't print."""
+    return (node_directory / "log.txt").read_text(encoding="utf-8")
 
 
 def column(node_directory: Path, key: str) -> list[float]:

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from tests.end_to_end.processes import SMALL, Processes, alive, column
+from tests.end_to_end.processes import SMALL, Processes, alive, column, log_of
 from tests.environments.pools import specification
 from tests.node.recording import digest_of
 from tests.runs.evaluations import evaluation_json
@@ -137,8 +137,8 @@ def test_checkpoints_and_evaluations_have_the_model_with_which_the_node_acts(pro
     )
     hosts = processes.hosts(2)
     nodes = [processes.node(hosts, "--name", name, *options) for name in ("n0", "n1")]
-    nodes[0].wait_for("aims at 0.35 exchange")
     nodes[0].wait_for("the best so far")
+    assert "aims at 0.35 exchange" in log_of(processes.folder / "run/nodes/n0")
     folder = processes.folder / "run/nodes/n0/checkpoints"
     wait_until(lambda: len(checkpoint_paths(folder)) >= 20)
     saved = [digest_of(load_checkpoint(path).model) for path in (folder / "best", *checkpoint_paths(folder)[:20])]

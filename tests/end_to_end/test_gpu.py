@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import zpala
-from tests.end_to_end.processes import ZPALA, Process, Processes, vector
+from tests.end_to_end.processes import ZPALA, Process, Processes, log_of, vector
 from tests.environments import tank
 from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
@@ -87,7 +87,7 @@ def test_a2c_plays_atari_with_two_actors_and_averages_with_a_peer_on_the_cpu(gpu
     assert peer.end() == ExitCode.FINISHED, peer.text
     assert "actors: 2" in node.text
     assert "actors: 1" in peer.text
-    assert "aims at 0.35 exchange(s) per update" in node.text
+    assert "aims at 0.35 exchange(s) per update" in log_of(processes.folder / "run/nodes/n0")
     model = load_checkpoint(processes.folder / "run/nodes/n1").model
     (bias,) = (model[name] for name in model if name.endswith("value.bias"))
     assert abs(bias.item()) > 1e-12, "it begins at 0, and the peer's own learning rate can't move it"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.processes import PACED, SMALL, Processes, column, spread
+from tests.end_to_end.processes import PACED, SMALL, Processes, column, log_of, spread
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
@@ -48,11 +48,11 @@ def test_the_same_command_twice_with_a_folder_of_keys_is_one_run(processes: Proc
     command = ("node", "--peers", hosts, *SMALL, *PACED, "--run-dir", "run", "--total-env-steps", BUDGET, "--insecure")
     pair = [processes(*command, "--set", "gossip.max_staleness=64", XDG_CONFIG_HOME=str(tmp_path)) for _ in range(2)]
     for process in pair:
-        process.wait_for("connections are encrypted and authenticated")
         process.wait_for("node.insecure has no effect")
         process.wait_for("averaged with 1/1 peers")
     assert [process.end() for process in pair] == [0, 0], pair[0].text + pair[1].text
     directories = [tmp_path / "run/nodes" / name for name in ("n0", "n1")]
+    assert all("connections are encrypted and authenticated" in log_of(directory) for directory in directories)
     assert spread(directories) <= 0.01
     assert min(column(directory, "gossip/exchanges")[-1] for directory in directories) > 10
     assert [

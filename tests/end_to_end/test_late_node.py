@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import signal
 
 import pytest
 
-from tests.end_to_end.processes import AFTER_AN_UPDATE, PACED, Processes, column, spread
+from tests.end_to_end.processes import AFTER_AN_UPDATE, PACED, Processes, column, log_of, spread
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.metrics_log import read_rows
@@ -43,12 +44,11 @@ def test_it_loads_a_peers_state_before_its_first_update_and_ends_with_the_others
     early.send(signal.SIGCONT)
     late.wait_for(f"joining run {run}")
     assert (late.end(), early.end()) == (0, 0), early.text + late.text
-    loaded_version = int(late.wait_for(r"received parameters of version (\d+)").group(1))
-    first_row = next(index for index, line in enumerate(late.lines) if line.startswith("[n1]"))
-    assert loaded_version > 0
-    assert any("received parameters" in line for line in late.lines[:first_row])
-
     early_directory, late_directory = (processes.folder / "run/nodes" / name for name in ("n0", "n1"))
+    (loaded_version,) = map(int, re.findall(r"received parameters of version (\d+)", log_of(late_directory)))
+    assert loaded_version > 0
+    assert "received parameters" not in late.text, "after its first line of progress, a node prints details, too"
+
     state = load_checkpoint(late_directory).state
     assert state["run"]["version"] == state["optimizer_steps"] == loaded_version + state["updates"] > loaded_version
 

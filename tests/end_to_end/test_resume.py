@@ -168,11 +168,13 @@ def test_zpala_stop_ends_all_nodes_with_checkpoints_and_the_same_commands_contin
     assert not any(alive(node.pid) for node in nodes), "the command waits for the end of the processes"
     assert stop.results == ["n0: stopped", "n1: stopped"]
     assert [node.end() for node in nodes] == [ExitCode.STOPPED] * 2
+    assert all(node.lines[-1].startswith("to continue, repeat the command") for node in nodes)
     again = [processes(*command) for _ in range(2)]
     for node in again:
         node.wait_for("continuing the run in runs/")
         node.wait_for(r"resuming from runs/.*/final: [1-9]")
         node.wait_for("averaged with 1/1 peers")
+        assert len(node.start_lines) <= 6, node.text
     assert len(list(processes.folder.glob("runs/*__*"))) == 1
 
 

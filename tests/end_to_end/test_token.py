@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.processes import PACED, SMALL, ZPALA, Process, Processes, start
+from tests.end_to_end.processes import PACED, SMALL, ZPALA, Process, Processes, log_of, start
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
@@ -47,8 +47,9 @@ def test_nodes_with_one_token_grow_refuse_another_and_stop(processes: Processes,
     (folder / "hosts.txt").write_text(lines[0])
     node = ("node", "--peers", "hosts.txt", *SMALL, "--env", "spy.py:make", "--total-env-steps", 10**9)
     first = processes(*node, "--workers", 1, cwd=folder, ZPALA_TOKEN=token)
-    first.wait_for("authenticated with the token in ZPALA_TOKEN")
     first.wait_for("starting run")
+    (directory,) = folder.glob("runs/latest/nodes/*")
+    assert "authenticated with the token in ZPALA_TOKEN" in log_of(directory)
     (folder / "hosts.txt").write_text("".join(lines))
 
     stranger = processes(*node, "--start-timeout", 5, "--run-dir", "stranger", cwd=folder, ZPALA_TOKEN=new_token())

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 
 import psutil
 import pytest
 
-from tests.end_to_end.processes import PACED, SMALL, ZPALA, Process, Processes, spread
+from tests.end_to_end.processes import PACED, SMALL, ZPALA, Process, Processes, log_of, spread
 from tests.end_to_end.test_token import assert_is_secret
 from tests.faults import namespaces
 from tests.faults.namespaces import ADDRESSES
 from tests.node.test_rendezvous_client import entry
 from tests.ports import free_ports
+from tests.waiting import wait_until
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.rendezvous import Rendezvous, open_rendezvous
@@ -89,7 +91,9 @@ def test_elastic_agents_restart_all_nodes_after_one_is_killed(processes: Process
         node.kill()
         survivor, restarted = agents
         survivor.wait_for(r"ended \(signal\)")
-        restarted.wait_for("received parameters of version [1-9]")
+        (directory,) = folders[1].glob("runs/latest/nodes/*")
+        wait_until(lambda: re.search("received parameters of version [1-9]", log_of(directory)))
+        restarted.read_on()
         for agent in agents:
             agent.wait_for("averaged with 1/1 peers", after=len(agent.lines))
         assert "continuing the run" in survivor.text

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 
 from tests.benchmarks.slow_environments import CARTPOLE
-from tests.end_to_end.processes import PACED, Process, Processes, column, spread
+from tests.end_to_end.processes import PACED, Process, Processes, column, log_of, spread
 from zpala.runs.checkpoints import load_checkpoint
 
 BUDGET = 4_000
@@ -46,6 +47,10 @@ def test_they_take_different_lines_and_become_one_run(processes: Processes) -> N
         process.wait_for(f"n{index}: line {index + 1} of ")
         process.wait_for("averaged with 1/1 peers")
         process.wait_for(r"ended \(budget\)")
+        assert len(process.start_lines) <= 6, process.text
+        assert "learning from own rollouts" in log_of(directories[index])
+        assert re.fullmatch(r"next: \S*zpala eval run", process.lines[-1])
+    assert any("plan: 2 nodes" in line for line in pair[0].start_lines)
 
     states = [load_checkpoint(directory).state for directory in directories]
     total = sum(state["env_steps"] for state in states)
@@ -70,8 +75,8 @@ def test_they_take_different_lines_and_become_one_run(processes: Processes) -> N
 def test_the_final_averaging_includes_the_delayed_steps_of_a_growing_batch(processes: Processes) -> None:
     """The learning rate stays so high that one step exceeds the tolerance."""
     options = ("--env=CartPole-v1", "--lr=0.05", "--set=algorithm.optimizer=soap", "--set=gossip.max_staleness=2")
-    pair, directories = run_twice(processes, BUDGET, *options, "--set=algorithm.scale_with_nodes=growing_batch")
-    pair[0].wait_for("aims at 0.35 exchange")
+    _, directories = run_twice(processes, BUDGET, *options, "--set=algorithm.scale_with_nodes=growing_batch")
+    assert "aims at 0.35 exchange" in log_of(directories[0])
     assert min(column(directory, "gossip/exchanges")[-1] for directory in directories) > 10
     assert spread(directories) <= 0.001
 

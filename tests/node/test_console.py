@@ -9,11 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from zpala.config.precedence import load_config
+from zpala.errors import ExitCode
 from zpala.gossip.events import ClusterView
 from zpala.gossip.messages import Absence, AbsenceCause, EndReason
 from zpala.node.reporting.console import Console
 from zpala.node.signals_and_exit import log_error
 from zpala.system.global_state import preserve_global_state
+from zpala.system.logging_setup import DETAIL
 
 LOG = logging.getLogger("zpala.somewhere")
 
@@ -25,12 +28,35 @@ def test_text_for_people(capsys: pytest.CaptureFixture[str]) -> None:
         console.row({"env_steps": 3, "gossip/averaged": 2, "gossip/live": 3})
         console.summary("n0", EndReason.TARGET, Path("somewhere"))
         console.summary("n1", EndReason.SIGNAL, Path("runs/a b/nodes/n1/checkpoints/final"), 75)
+        console.how_to_resume(Path("runs/a b"), has_rendezvous=False)
     output = capsys.readouterr()
     assert "averaged with 2/3 peers" in output.out
     assert "[n0] ended (target), checkpoint somewhere\n" in output.out
     assert output.out.count("exit status 75 is no error") == 1
     assert "add --run-dir 'runs/a b' --resume auto" in output.out
     assert re.fullmatch(r"\d\d:\d\d:\d\d careful\n", output.err)
+
+
+def test_details_go_only_to_the_file_until_the_first_progress(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    with Console() as console:
+        console.log_to(tmp_path / "log.txt")
+        LOG.info("early", extra=DETAIL)
+        LOG.info("plan")
+        console.row({"env_steps": 3})
+        LOG.info("late", extra=DETAIL)
+    assert [line.split()[-1] for line in capsys.readouterr().err.splitlines()] == ["plan", "late"]
+    assert [line.split()[-1] for line in (tmp_path / "log.txt").read_text().splitlines()] == ["early", "plan", "late"]
+
+
+def test_a_missed_target_names_the_evaluation_and_a_larger_budget(capsys: pytest.CaptureFixture[str]) -> None:
+    config = load_config(None, {"run.total_env_steps": 500, "run.eval_every": 100, "run.eval_stochastic": True})
+    with Console() as console:
+        console.next_commands(config, Path("a b"), ExitCode.TARGET_MISSED, has_best=True)
+    evaluation, extension = capsys.readouterr().out.splitlines()
+    assert evaluation.endswith("zpala eval 'a b/best' --stochastic")
+    assert extension == "to continue, add --run-dir 'a b' --resume auto --total-env-steps 1000"
 
 
 def test_an_unchanged_line_is_not_repeated(capsys: pytest.CaptureFixture[str]) -> None:

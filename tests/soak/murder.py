@@ -43,6 +43,7 @@ from tests.benchmarks.slow_environments import CARTPOLE
 from tests.end_to_end.processes import Process, Processes
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
+from zpala.runs.log_tailing import last_lines
 from zpala.runs.metrics_log import read_rows
 
 POLL_S = 0.2
@@ -215,9 +216,10 @@ class Soak:
             self._judge(incarnation, now)
 
     def _read_lines(self, incarnation: Incarnation, now: float) -> None:
+        log = incarnation.directory / "log.txt"
+        if incarnation.loaded_at is None and any("received parameters" in line for line in last_lines(log)):
+            incarnation.loaded_at = now
         for line in incarnation.process.lines[incarnation.lines_read :]:
-            if "received parameters" in line:
-                incarnation.loaded_at = incarnation.loaded_at or now
             if incarnation.averaging_at is None and "averaged with " in line and "averaged with no peer" not in line:
                 incarnation.averaging_at = now
         incarnation.lines_read = len(incarnation.process.lines)

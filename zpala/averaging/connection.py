@@ -29,6 +29,7 @@ from zpala.gossip.messages import NO_MAGNITUDES, UNDECIDED, BatchRoundStatus, En
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions
 from zpala.gossip.staleness import StalenessLimit
+from zpala.system.logging_setup import DETAIL
 from zpala.transport.rank_claim import RankClaim
 
 WAIT_SLICE_S = 0.1  # longest wait between two checks for signals and failed threads
@@ -391,7 +392,7 @@ class GossipConnection:
             # A slow node may load a state after every update. The proxy itself logs the reasons for other
             # transfers.
             level = logging.DEBUG if self._started else logging.INFO
-            _log.log(level, "received parameters of version %d from a peer", peer_state.version)
+            _log.log(level, "received parameters of version %d from a peer", peer_state.version, extra=DETAIL)
             self.proxy.call(self.protocol.on_state_loaded)
         self._add_deltas()
 

@@ -24,7 +24,7 @@ from zpala.cluster.action_executor import NodeActionExecutor
 from zpala.cluster.control_loop import ControlLoop, signals
 from zpala.cluster.env_preflight import EnvPreflightReport, preflight_as_job, preflight_here
 from zpala.cluster.fork_server_preload import preload_nodes
-from zpala.cluster.launch_display import RunProgressDisplay, zpala_executable
+from zpala.cluster.launch_display import RunProgressDisplay
 from zpala.cluster.local_backend import LocalBackend
 from zpala.cluster.local_planner import LocalPlanner
 from zpala.cluster.plan import (
@@ -51,6 +51,7 @@ from zpala.cluster.timeouts import stop_limit_s
 from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ConfigError, Error, ExitCode, RunDirectoryError
 from zpala.gossip.hosts import Host, parse_hosts
+from zpala.node.reporting.next_commands import zpala_executable
 from zpala.node.setup.ignored_settings import advice_on_algorithm
 from zpala.node.setup.machine_plan import FEW_NODES
 from zpala.node.setup.run_choice import Invocation, choose_run, earlier_node_count, has_finished

@@ -10,8 +10,6 @@ import logging
 import math
 import re
 import shlex
-import shutil
-import sys
 import threading
 import time
 from collections import Counter, deque
@@ -36,6 +34,7 @@ from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ExitCode
 from zpala.gossip.messages import EndReason
 from zpala.node.reporting.evaluation import describe_best
+from zpala.node.reporting.next_commands import describe_next_commands, zpala_executable
 from zpala.node.setup.plan_messages import PLAN_PREFIX
 from zpala.node.setup.run_choice import has_finished
 from zpala.runs.checkpoints import checkpoint_paths
@@ -494,10 +493,7 @@ class RunProgressDisplay:
             return [problem, f"stop: {self._command('stop')}", f"watch and fetch: {resume}"]
         # The run is over if any node has finished, even if another one was killed before.
         if status in FINISHED_CODES or any(node.state is DisplayState.FINISHED for node in nodes):
-            option = " --stochastic" if self._config.run.eval_stochastic else ""
-            lines = [f"next: {self._command('eval', 'best' if has_best else '')}{option}"]
-            if self._config.environment.controller is not None:
-                lines.append(f"picture: {self._command('plot', 'best' if has_best else '')} --episode")
+            lines = describe_next_commands(zpala_executable(), self._config, self._run, has_best=has_best)
             if status == ExitCode.TARGET_MISSED:
                 budget = 2 * self._config.run.total_env_steps
                 lines.append(f"continue: {resume} --total-env-steps {budget}")
@@ -621,16 +617,6 @@ class _Output:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._output, name)
-
-
-def zpala_executable() -> str:
-    """Returns how the user can call zpala: "zpala", or the script's path if it is not in PATH."""
-    script = Path(sys.executable).with_name("zpala")
-    if shutil.which("zpala") or not script.exists():
-        return "zpala"
-    if script.is_relative_to(Path.cwd()):
-        script = script.relative_to(Path.cwd())
-    return shlex.quote(str(script))
 
 
 def _connectivity(row: Mapping[str, float]) -> tuple[float, float]:

@@ -43,7 +43,8 @@ from zpala.gossip.messages import (
     Verdict,
 )
 
-LogLevel = Literal["debug", "info", "warning", "error"]
+# A "detail" is an INFO message that goes only to log.txt until the node's first line of progress.
+LogLevel = Literal["debug", "detail", "info", "warning", "error"]
 
 
 class TransitionChunk(NamedTuple):

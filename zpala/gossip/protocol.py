@@ -196,7 +196,7 @@ class Protocol:
         topology = self._overlay_repair.topology
         degree = len(topology.neighbours(node.rank))
         if topology.name == "full" and degree < topology.size - 1:
-            node.out.log("info", f"topology full: of {topology.size} nodes each averages with {degree}, not with all")
+            node.out.log("detail", f"topology full: of {topology.size} nodes each averages with {degree}, not with all")
         return self._advance(now)
 
     def on_timer(self, now: float) -> list[Action]:
@@ -479,7 +479,7 @@ class Protocol:
         is_one_way = self._absences.has_cause(member.rank, m.AbsenceCause.NO_INCOMING)
         if before in (Liveness.UNKNOWN, Liveness.DEAD) and not is_one_way:
             self._met_at = now
-            self._node.out.log("info", f"{self._node.name(member)} connected")
+            self._node.out.log("info" if before is Liveness.DEAD else "detail", f"{self._node.name(member)} connected")
 
     def _record_progress(self, member: Member, message: m.Hello | m.Welcome | m.Heartbeat, now: float) -> None:
         self._node.members.record_progress(member, message.reported_state, message.run_id, now)

@@ -33,7 +33,7 @@ from zpala.node.loop.node_count_scaling import batch_grows
 from zpala.node.loop.peer_link import NodeGossipLink
 from zpala.node.reporting.console import Console
 from zpala.node.reporting.episode_length_check import EpisodeLengthCheck
-from zpala.node.reporting.evaluation import Evaluator
+from zpala.node.reporting.evaluation import Evaluator, describe_best
 from zpala.node.reporting.metrics import BenchmarkTotals, MetricsAggregator
 from zpala.node.reporting.metrics_writer import MetricsWriter
 from zpala.node.setup.build import build_collector, build_updates, config_fingerprint
@@ -71,7 +71,7 @@ from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.manifest import add_revision, newest_manifest
 from zpala.runs.metrics_log import MetricsLog
 from zpala.runs.wandb_upload import WandbUpload
-from zpala.system.logging_setup import restore_loggers
+from zpala.system.logging_setup import DETAIL, restore_loggers
 from zpala.system.signals import SAME_SIGNAL_S
 from zpala.system.threads import ThreadErrorCollector
 from zpala.system.wait_notices import waiting_for
@@ -168,7 +168,7 @@ class Node:
             env_steps=0 if setup.earlier is None else setup.earlier.summary.env_steps,
         )
         stack.callback(self._metrics.close)
-        setup.log()
+        setup.log(is_first_start=not self._has_started_before)
 
         # The stack runs these steps in reverse order when the node ends.
         stack.callback(shutdown.end_within)
@@ -222,7 +222,7 @@ class Node:
             restore(setup.origin, LoadScope.RUN_FILES, self._state, self._config, setup.manifest)
         elif setup.initial is not None:
             self._state.load(setup.initial)
-            _log.info("starting with the weights of %s", run.init_from)
+            _log.info("starting with the weights of %s", run.init_from, extra=DETAIL)
         note_as_trusted(setup.manifest)
         self._manifest = add_revision(self._directory.path, setup.manifest)
 
@@ -574,10 +574,17 @@ class Node:
         if not verdict.is_faulty:
             self._console.result(self._name, self._evaluations.describe_result(), self._rows.newest)
         self._console.best_elsewhere(self._name, best_elsewhere(list(self._directory.path.parent.glob("*/"))))
-        self._console.summary(self._name, reason, saver.last, shutdown.exit_code, meets=self._hosts.is_rendezvous)
+        self._console.summary(self._name, reason, saver.last, shutdown.exit_code)
         if self._callbacks.started:
             self._console.verdicts(self._name, self._connection.protocol.hosts, self._connection.view)
             self._console.absent_peers(self._name, self._connection.view)
+        if saver.last is None:
+            return
+        if reason not in FINISH_REASONS:
+            self._console.how_to_resume(self._directory.path.parent.parent, has_rendezvous=self._hosts.is_rendezvous)
+        elif shutdown.exit_code in FINISHED_CODES and not has_missed_end and not verdict.is_faulty:
+            has_best = bool(describe_best(self._directory.path.parent.parent, self._config.run))
+            self._console.next_commands(self._config, self._setup.run, shutdown.exit_code, has_best=has_best)
 
     def _call_back(self, call: Callable[..., None], *arguments: object) -> None:
         """Runs the user's callbacks at the end of training, unless training never started.

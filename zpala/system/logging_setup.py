@@ -8,6 +8,10 @@ from __future__ import annotations
 
 import logging
 
+# The ``extra`` of an INFO message about a node's start by which few users decide anything. Until the node's first line
+# of progress, such a message goes only to log.txt.
+DETAIL = {"is_detail": True}
+
 _LOGGER = logging.getLogger("zpala")
 _handlers: tuple[logging.Handler, ...] = ()  # the handlers of the running node
 

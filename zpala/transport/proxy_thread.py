@@ -24,6 +24,7 @@ from zpala.gossip import messages as m
 from zpala.gossip.hosts import HostList
 from zpala.gossip.protocol import Protocol
 from zpala.gossip.topology import Topology
+from zpala.system.logging_setup import DETAIL
 from zpala.system.threads import BackgroundThread, ThreadErrorCollector
 from zpala.transport import sockets
 from zpala.transport.authentication import Authenticator, HandshakeFailures, admitted_keys
@@ -278,6 +279,8 @@ class Proxy:
                     self.events.put(event)
                     if isinstance(event, events.LeftRun | events.ExitWithError):
                         self._left = True
+                case events.WriteLogLine("detail", text):
+                    _log.info(text, extra=DETAIL)
                 case events.WriteLogLine(level, text):
                     _log.log(logging.getLevelNamesMapping()[level.upper()], text)
 

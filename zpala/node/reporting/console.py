@@ -1,7 +1,7 @@
 """The output of one node.
 
-Log lines go to stderr and log.txt, and any thread may log. Rows of metrics and the summary go to
-stdout, and come from one thread.
+Log lines go to stderr and log.txt, and any thread may log. The details of the start (``DETAIL``) go
+only to log.txt. Rows of metrics and the summary go to stdout, and come from one thread.
 """
 
 from __future__ import annotations
@@ -11,11 +11,13 @@ import shlex
 from contextlib import suppress
 from pathlib import Path
 
+from zpala.config.sections import Config
 from zpala.errors import ExitCode
 from zpala.gossip.events import ClusterView
 from zpala.gossip.hosts import HostList
-from zpala.gossip.messages import FINISH_REASONS, EndReason
+from zpala.gossip.messages import EndReason
 from zpala.gossip.plausibility import describe
+from zpala.node.reporting.next_commands import describe_next_commands, zpala_executable
 from zpala.runs.log_file import FORMATTER, LogFileHandler
 from zpala.runs.metrics_log import Row, describe_training_return, format_line
 from zpala.system.logging_setup import set_handlers
@@ -38,6 +40,7 @@ class Console:
         self._stderr.setFormatter(FORMATTER if followed else _SHORT_FORMATTER)
         self._file: LogFileHandler | None = None
         self._last_printed = ""  # the last progress line, without its speed
+        self._zpala = zpala_executable()  # An environment may change the working directory.
 
     def __enter__(self) -> Console:
         set_handlers(self._stderr)
@@ -57,6 +60,11 @@ class Console:
         else:
             self._file = LogFileHandler(path)
             set_handlers(self._file, self._stderr)
+            if not self._quiet:  # ``zpala bench`` deletes its log.txt.
+                self._stderr.addFilter(self._is_for_terminal)
+
+    def _is_for_terminal(self, record: logging.LogRecord) -> bool:
+        return bool(self._last_printed) or not getattr(record, "is_detail", False)
 
     def row(self, row: Row) -> None:
         # A change of speed alone prints no line, because the speed keeps falling during a long environment step.
@@ -74,23 +82,11 @@ class Console:
         if text and not self._followed:
             self._print(f"[{node}] {text}")
 
-    def summary(
-        self, node: str, reason: EndReason, checkpoint: Path | None, exit_code: int = 0, *, meets: bool = False
-    ) -> None:
-        """Prints why the node has ended, its checkpoint, and how to resume an unfinished run.
-
-        ``meets`` is true if the nodes find each other through a rendezvous.
-        """
+    def summary(self, node: str, reason: EndReason, checkpoint: Path | None, exit_code: int = 0) -> None:
+        """Prints why the node has ended, and its checkpoint."""
         text = f"[{node}] ended ({reason}), checkpoint {checkpoint or 'none'}"
         if exit_code == ExitCode.STOPPED:
             text += f"\nexit status {exit_code} is no error: it tells scripts that the run was stopped before its end"
-        if reason not in FINISH_REASONS and checkpoint is not None:
-            # The path is RUN/nodes/NAME/checkpoints/final.
-            run = shlex.quote(str(checkpoint.parents[3]))
-            if meets:
-                text += f"\nto continue, start a node with --run-dir {run} and the same settings"
-            else:
-                text += f"\nto continue, repeat the command; with other settings, add --run-dir {run} --resume auto"
         self._print(text)
 
     def verdicts(self, node: str, hosts: HostList, view: ClusterView) -> None:
@@ -102,6 +98,24 @@ class Console:
         """Lists the peers with which the node had no contact at its end, each with the last known cause."""
         for absence in view.absences:
             self._print(f"[{node}] {absence.text}")
+
+    def how_to_resume(self, run: Path, *, has_rendezvous: bool) -> None:
+        """Prints how to continue the unfinished ``run``."""
+        option = f"--run-dir {shlex.quote(str(run))}"
+        if has_rendezvous:
+            self._print(f"to continue, start a node with {option} and the same settings")
+        else:
+            self._print(f"to continue, repeat the command; with other settings, add {option} --resume auto")
+
+    def next_commands(self, config: Config, run: Path, exit_code: int, *, has_best: bool) -> None:
+        """Prints the commands that follow the finished ``run``, unless a launcher prints them."""
+        if self._followed:
+            return
+        lines = describe_next_commands(self._zpala, config, run, has_best=has_best)
+        if exit_code == ExitCode.TARGET_MISSED:
+            options = f"--run-dir {shlex.quote(str(run))} --resume auto"
+            lines.append(f"to continue, add {options} --total-env-steps {2 * config.run.total_env_steps}")
+        self._print("\n".join(lines))
 
     def _print(self, text: str) -> None:
         """Prints ``text`` to stdout, and ignores a closed or broken stream."""

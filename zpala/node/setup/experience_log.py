@@ -46,6 +46,7 @@ from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.learning.off_policy import OffPolicy
 from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.directory import check_run_format
+from zpala.system.logging_setup import DETAIL
 from zpala.system.user_code.file_importer import original_path
 
 AUTO_BYTES = 250_000_000  # the default disk limit of a log, unless a replay buffer needs more
@@ -149,7 +150,7 @@ def _build_strategy(
     if choice.is_fallback and hosts > 1:
         _log.warning("learning from %s, so the run needs more env_steps: %s", choice.strategy.NAME, choice.reason)
     else:
-        _log.info("learning from %s, because %s", choice.strategy.NAME, choice.reason)
+        _log.info("learning from %s, because %s", choice.strategy.NAME, choice.reason, extra=DETAIL)
     progress = ProgressCounters(config.run.total_env_steps)
     if issubclass(choice.strategy, SharingStrategy):
         return choice.strategy(round_settings, log, slots, progress, time.monotonic)
@@ -205,7 +206,7 @@ def describe_earlier_runs(imported: Iterable[ImportedSteps]) -> list[str]:
 def import_earlier_runs(log: ExperienceLog, imported: deque[ImportedSteps]) -> None:
     """Writes the ``imported`` transitions into the node's directory, so that the run no longer needs their sources."""
     for line in describe_earlier_runs(imported):
-        _log.info("%s", line)
+        _log.info("%s", line, extra=DETAIL)
     while imported and log.writer is not None:
         part = imported.popleft()
         log.writer.append(TransitionChunk(part.log, part.first, log.format.converted(part.steps).tobytes()))
@@ -286,4 +287,5 @@ def restore_steps(log: ExperienceLog, algorithm: Algorithm) -> None:
     # Imported transitions are in no rollout, so a new model's normaliser gets their observations here.
     if count := log.receive(on_imported=None if log.strategy.progress.learned else observe):
         new = log.new_steps
-        _log.info("the log of experience has %s earlier env_steps, of which %s are new", f"{count:,}", f"{new:,}")
+        text = "the log of experience has %s earlier env_steps, of which %s are new"
+        _log.info(text, f"{count:,}", f"{new:,}", extra=DETAIL)

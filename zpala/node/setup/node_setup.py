@@ -7,6 +7,7 @@ import os
 import platform
 import time
 from collections import deque
+from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -48,6 +49,7 @@ from zpala.runs.manifest import make_manifest
 from zpala.system.cgroups import reserved_cores
 from zpala.system.child_process import stop_fork_server
 from zpala.system.device_choice import choose_device
+from zpala.system.logging_setup import DETAIL
 from zpala.system.memory import MemoryLimitCheck, free_bytes, total_bytes
 from zpala.system.process_count import initial_process_count
 from zpala.system.process_tuning import prepare_process, share_of_cores
@@ -58,6 +60,8 @@ from zpala.transport.rank_claim import LocalMachine, RankClaim, claim_rank
 from zpala.transport.status_client import ask
 from zpala.transport.token import Token
 from zpala.transport.topology_files import load_topology
+
+TERMINAL_NOTES = 2  # With these, a node prints at most six lines before its progress.
 
 _log = logging.getLogger(__name__)
 
@@ -174,53 +178,73 @@ class NodeSetup:
         reported_states = [answer.status.reported_state for answer in answers if answer.status is not None]
         return any(reported_state.progress.env_steps or reported_state.version for reported_state in reported_states)
 
-    def log(self) -> None:
-        """Logs how the node is going to train, and warns of settings that look like mistakes."""
+    def log(self, *, is_first_start: bool) -> None:
+        """Logs how the node is going to train, and warns of settings that look like mistakes.
+
+        The terminal gets the most important notes, and only at the node's first start in a run.
+        """
         requested = self.requested
         host = self.host
-        name = host.name
-        spec = self.spec
-        network = self.algorithm.network
         where = f"line {host.source_line} of {self.peers.source}"
         if self.peers.rendezvous_client is not None:
             where = f"{platform.node()} ({', '.join(host.addresses)}), port {host.port}"
         text = "%s: %s, %s, %s, %d thread(s), in %s"
-        _log.info(text, name, where, spec.id, self.device, self.plan.threads, self.run)
+        _log.info(text, host.name, where, self.spec.id, self.device, self.plan.threads, self.run)
+        idle_cores: list[str] = []
         if self._is_first_here and read_facts(self.run).launcher is not LaunchMethod.LOCAL:  # That launcher prints it.
-            self._log_plan()
-        if reason := self._device_choice.why_no_gpu:
-            level = logging.WARNING if self._device_choice.has_failed else logging.INFO
-            _log.log(level, "training on the CPU, because %s", reason)
-        if spec.parallel:
-            _log.info("%s: up to %d agents in each environment share the policy", name, spec.agents)
-        num_envs = self.config.environment.num_envs
-        is_given = requested.node.num_envs or host.num_envs or requested.environment.cores
-        if is_given or num_envs < requested.environment.num_envs:
-            _log.info("%s: this node steps %d environment(s)", name, num_envs)
-        for line in describe_scaling(self.run_config, len(self.peers.hosts), num_envs):
-            _log.info("%s: %s", name, line)
-        _log.info("%s: observations: %s; network: %s", name, spec.observation(), network.describe())
-        for line in describe_flattened_images(requested, spec):
-            _log.info("%s: %s", name, line)
-        if requested.environment.workers == "auto" and self.plan.workers:
-            reason = self.preflight.reason if self.preflight.workers else "the node has cores for them"
-            _log.info("%s: workers = %d, because %s", name, self.plan.started_workers, reason)
-        for line in [*describe_atari(requested.environment), *describe_controller(requested)]:
-            _log.info("%s: %s", name, line)
-        if isinstance(self.claim.key, Token):
-            _log.info("connections are encrypted and authenticated with the token in %s", self.claim.key.source)
-        if isinstance(self.claim.key, SecretKey):
-            text = "connections are encrypted and authenticated with the secret key %s"
-            _log.info(text, self.claim.key.path)
+            plan, *idle_cores = self._describe_plan()
+            _log.info("%s", plan)
+        if self._device_choice.has_failed:
+            _log.warning("training on the CPU, because %s", self._device_choice.why_no_gpu)
+        notes = [*idle_cores, *self._notes()]
+        shown = TERMINAL_NOTES if is_first_start else 0
+        for line in notes[:shown]:
+            _log.info("%s", line)
+        for line in [*notes[shown:], *self._details()]:
+            _log.info("%s", line, extra=DETAIL)
         # ``zpala launch`` gives its nodes names and keys, and they inherit variables that are not about them.
         if requested.node.name is None or not self.peers.hosts.keyed:
             initial_process_count().warn_if_more_than(sum(bool(peer.address) for peer in self.peers.hosts))
         if (cores := allocated_cores()) is not None:
             self._log_allocation(cores)
-        for advice in advice_on_algorithm(requested, better_option(requested, spec)):
-            _log.info("%s", advice)
-        warn_of_ignored_settings(requested, network, self.peers.hosts)
+        warn_of_ignored_settings(requested, self.algorithm.network, self.peers.hosts)
         warn_of_rising_functions(requested.algorithm)
+
+    def _notes(self) -> Iterator[str]:
+        """Yields the lines that may make the user change the command or the machine, the most important first."""
+        requested = self.requested
+        name = self.host.name
+        for line in describe_flattened_images(requested, self.spec):
+            yield f"{name}: {line}"
+        yield from advice_on_algorithm(requested, better_option(requested, self.spec))
+        for line in describe_controller(requested):
+            yield f"{name}: {line}"
+        if self._device_choice.why_no_gpu and not self._device_choice.has_failed:
+            yield f"training on the CPU, because {self._device_choice.why_no_gpu}"
+        for line in describe_atari(requested.environment):
+            yield f"{name}: {line}"
+
+    def _details(self) -> Iterator[str]:
+        """Yields the lines that only record what the node has chosen."""
+        requested = self.requested
+        name = self.host.name
+        spec = self.spec
+        if spec.parallel:
+            yield f"{name}: up to {spec.agents} agents in each environment share the policy"
+        num_envs = self.config.environment.num_envs
+        is_given = requested.node.num_envs or self.host.num_envs or requested.environment.cores
+        if is_given or num_envs < requested.environment.num_envs:
+            yield f"{name}: this node steps {num_envs} environment(s)"
+        for line in describe_scaling(self.run_config, len(self.peers.hosts), num_envs):
+            yield f"{name}: {line}"
+        yield f"{name}: observations: {spec.observation()}; network: {self.algorithm.network.describe()}"
+        if requested.environment.workers == "auto" and self.plan.workers:
+            reason = self.preflight.reason if self.preflight.workers else "the node has cores for them"
+            yield f"{name}: workers = {self.plan.started_workers}, because {reason}"
+        if isinstance(self.claim.key, Token):
+            yield f"connections are encrypted and authenticated with the token in {self.claim.key.source}"
+        if isinstance(self.claim.key, SecretKey):
+            yield f"connections are encrypted and authenticated with the secret key {self.claim.key.path}"
 
     def _check_environment(self, resume: ResumeMode, nodes_here: int) -> PreflightResult:
         config = self.requested
@@ -240,14 +264,15 @@ class NodeSetup:
             peers_have_stepped=self.peers_have_stepped,
         )
 
-    def _log_plan(self) -> None:
+    def _describe_plan(self) -> list[str]:
+        """Returns the line of the machine's plan, followed by any advice on idle cores."""
         machine = this_machine(self.requested)
         if self.device.type != "cuda":
             machine = machine._replace(gpus=0)
         plan = MachinePlan(self._nodes_on_cores, self.plan, "")
-        _log.info("%s", describe_plan(plan, machine, self.spec))
+        line = describe_plan(plan, machine, self.spec)
         if self.peers.rendezvous_client is not None and not self._has_own_allocation:
-            return  # Further nodes of this machine may not have registered yet.
+            return [line]  # Further nodes of this machine may not have registered yet.
         learning = learning_of(self.requested, self.spec, self.algorithm, machine)
         default = plan_machine(machine, self._workload, learning)
         # Nodes that share their steps all make the whole update, so those on other machines count, too.
@@ -255,8 +280,7 @@ class NodeSetup:
         # If all machines follow the advice, the run has at most ``NODES_MAX`` nodes.
         nodes = min(default.nodes, NODES_MAX * plan.nodes // len(self.peers.hosts))
         advice = "" if has_enough or nodes <= plan.nodes else self._how_to_get(nodes, machine.cores)
-        for line in describe_idle_cores(plan, default, machine, self._workload, advice):
-            _log.info("%s", line)
+        return [line, *describe_idle_cores(plan, default, machine, self._workload, advice)]
 
     def _how_to_get(self, nodes: int, cores: int) -> str:
         """Returns the instruction for running ``nodes`` nodes on the ``cores`` cores of this machine or allocation."""
@@ -289,7 +313,7 @@ class NodeSetup:
         needed_mb = (NODE_BYTES + workers * WORKER_BYTES) // 2**20
         memory_mb = total_bytes() // 2**20
         is_idle = self.config.node.device == "auto" and lacks_gpu() and torch.cuda.device_count()
-        _log.info("Slurm has allocated %d core(s) and %d MB", cores, memory_mb)
+        _log.info("Slurm has allocated %d core(s) and %d MB", cores, memory_mb, extra=DETAIL)
         lacking = []
         simulators = min(self.preflight.workers, settings.num_envs)
         if cores < (needed := simulators * (settings.cores or 1)):
