@@ -101,6 +101,8 @@ nav:
       - reference/run-directory.md
       - reference/stability.md
   - Troubleshooting: troubleshooting.md
-  - Results: results/README.md
-  - Simulators and controllers: results/simulators.md
-  - Atari results: results/papers.md
+  - Results:
+      - results/README.md
+      - results/papers.md
+      - results/simulators.md
+      - results/runtime.md

@@ -256,7 +256,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 1
     if options.record:
         write_results(DATA, measurements)
-        write_table(RESULTS / "README.md", "libraries", table(measurements))
+        write_table(RESULTS / "runtime.md", "libraries", table(measurements))
     return 0
 
 

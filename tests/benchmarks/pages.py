@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.benchmarks import (
     allreduce,
+    atari_3,
     atari_speed,
     bad_nodes,
     default_plan,
@@ -15,8 +16,6 @@ from tests.benchmarks import (
     published,
     same_run,
     scaling,
-    scaling_rules,
-    uneven,
 )
 from tests.benchmarks.peers import __main__ as peers
 from tests.benchmarks.results import RESULTS, Result, read_results, write_table
@@ -28,42 +27,39 @@ def data(name: str) -> list[Result]:
     return read_results(RESULTS / f"{name}.jsonl")
 
 
+def atari_3_learners() -> dict[str, atari_3.Returns]:
+    return atari_3.learners(data("atari-scores"), data("atari-published"))
+
+
 def tables() -> dict[str, dict[str, str]]:
     """Returns the tables of each page, by the name in the comment above them."""
+    # A name with a hyphen is a variant of its task, such as one with another algorithm.
+    plain_controllers = [run for run in data("controllers") if "-" not in run["task"]]
     return {
-        "README.md": {
+        "papers.md": {
+            "atari": papers.published_table(data("papers")),
+            "games": papers.games_table(data("papers")),
+            "sticky": atari_3.table(atari_3_learners()),
+            "speed-up": scaling.gain_table(data("scaling")),
+            "speed": atari_speed.table(data("atari-speed")),
+            "lock": lock_and_averaging.table(data("lock-and-averaging")),
+        },
+        "simulators.md": {
+            "controllers": controllers.table(plain_controllers),
+            "preset": suite.table(data("suite")),
             "published": published.table(data("published")),
             "defaults": defaults.table(data("defaults")),
-            "default-plan": default_plan.table(data("default-plan")),
             "same-run": same_run.table(data("same-run")),
+        },
+        "runtime.md": {
             "libraries": libraries.table(data("libraries")),
-            "uneven": uneven.table(data("uneven")),
             "peers": peers.table(data("peers")),
-            "kills": peers.kills_table(data("peers")),
+            "default-plan": default_plan.table(data("default-plan")),
             "healthy-nodes": bad_nodes.healthy_table(data("bad-nodes")),
             "allreduce": allreduce.table(data("allreduce")),
         },
         "../concepts/exchange.md": {
             "faults": bad_nodes.faults_table(data("bad-nodes"), data("bad-nodes-unchecked")),
-        },
-        "papers.md": {
-            "atari": papers.published_table(data("papers")),
-            "games": papers.games_table(data("papers")),
-            "speed-up": scaling.table(data("scaling")),
-            "rule": scaling.rule_table(data("scaling-minatar")),
-            "both-rules": scaling_rules.table(data("scaling-rules")),
-            "atari-5": scaling.atari_5_table(data("atari-scores")),
-            "qbert": scaling.qbert_table(data("atari-scores")),
-            "scaling": papers.scaling_table(data("papers")),
-            "speed": atari_speed.table(data("atari-speed")),
-            "lock": lock_and_averaging.table(data("lock-and-averaging")),
-        },
-        "simulators.md": {
-            "controllers": controllers.table(data("controllers")),
-            "preset": suite.table(data("suite")),
-            "algorithms": suite.algorithms_table(data("suite")),
-            "settings": suite.settings_table(data("suite")),
-            "simulators": suite.simulators_table(data("suite")),
         },
     }
 
@@ -76,6 +72,9 @@ def main() -> None:
     many_simulators.draw(data("many-simulators"), "film", RESULTS / "many-simulators.png")
     scaling.draw(data("scaling"), RESULTS / "scaling.png")
     papers.draw(data("papers"), papers.PICTURE)
+    papers.draw_breakout(data("papers"), RESULTS / "breakout.png")
+    atari_3.draw(atari_3_learners(), RESULTS / "atari-3.png")
+    peers.draw_kills(data("peers"), RESULTS / "kills.png")
 
 
 if __name__ == "__main__":

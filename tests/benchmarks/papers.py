@@ -1,4 +1,4 @@
-"""Makes the Atari runs of the page "Atari results", and prints their returns beside the published ones.
+"""Makes the Atari runs of the appendix "Atari and the papers", and prints their returns beside the published ones.
 
     python -m tests.benchmarks.papers claims                  # the runs that test the papers' claims
     python -m tests.benchmarks.papers paac                    # PAAC's games, 80 million env_steps each
@@ -26,6 +26,7 @@ import numpy as np
 
 import zpala
 from tests.benchmarks.nodes import POLL_S, NewRows, Row, learning_curve
+from tests.benchmarks.pictures import count_runs, draw_band
 from tests.benchmarks.results import RESULTS, Result, markdown_table, read_results, select, write_results, write_table
 from tests.benchmarks.same_run import COLOURS
 from tests.end_to_end.processes import ZPALA
@@ -55,18 +56,12 @@ def four_nodes(preset: str, game: str, env_steps: int, seed: int = 953) -> Run:
 # PALA claims to need 2.5 million env_steps where the others need 4 million. The shorter runs keep that ratio.
 SHORT_BUDGETS = {"pala": 750_000, "gala": 1_200_000}
 FURTHER_GAMES = ("Pong", "Qbert", "SpaceInvaders", "Seaquest", "BeamRider")
-LEVEL = 30  # about the human return of Breakout in Mnih et al. 2015
-UNTIL_LEVEL = f"--preset pala --env BreakoutNoFrameskip-v4 --total-env-steps 2500000 --seed 954 --target-return {LEVEL}"
-# These runs differ only in their number of nodes, and in when they stop.
-SCALING = {1: "pala-1-breakout", 4: "pala-4-second-breakout", 8: "pala-8-breakout"}
 CLAIMS = {
     "paac-pong": Run("--preset paac -n 1 --target-return 18", "optimal after 15 million", stop_at=20_000_000),
     "a2c-breakout": Run("--preset a2c-atari -n 1", "280 after 10 million"),
     "gala-4-breakout": Run("--preset gala --env BreakoutNoFrameskip-v4 -n 4 --total-env-steps 4000000"),
     "pala-4-breakout": four_nodes("pala", "Breakout", 2_500_000),
     "pala-4-second-breakout": four_nodes("pala", "Breakout", 2_500_000, seed=954),
-    "pala-1-breakout": Run(f"{UNTIL_LEVEL} -n 1"),
-    "pala-8-breakout": Run(f"{UNTIL_LEVEL} -n 8"),
     "pala-1-pong": Run("examples/pong.toml -n 1 --seed 955 --target-return 18", "PAAC: optimal after 15 million"),
     **{
         f"{preset}-4-{game.lower()}": four_nodes(preset, game, env_steps)
@@ -220,18 +215,21 @@ def games_table(results: Sequence[Result]) -> str:
     return markdown_table(headings, rows)
 
 
-def scaling_table(results: Sequence[Result]) -> str:
-    """Compares the env_steps per node at the first point of each curve that has ``LEVEL``."""
-    per_node = {}
-    for nodes, name in SCALING.items():
-        curve = [point for run in select(results, name=name) for point in run["curve"]]
-        if reached := [env_steps for _, env_steps, mean_return in curve if mean_return >= LEVEL]:
-            per_node[nodes] = reached[0] / nodes
-    rows = [
-        [str(nodes), f"{round(env_steps, -3):,.0f}", f"{per_node[1] / env_steps:.1f}" if 1 in per_node else ""]
-        for nodes, env_steps in per_node.items()
-    ]
-    return markdown_table(["nodes", "env_steps per node", "times fewer"], rows)
+def draw_breakout(results: Sequence[Result], picture: Path) -> None:
+    """Draws the training returns of three presets on Breakout."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(6.0, 2.9), dpi=100, layout="constrained")
+    axes = figure.subplots()
+    labels = {"pala": "zpala's preset pala", "gala": "GALA's settings", "a2c": "stable-baselines3's A2C settings"}
+    for (preset, label), colour in zip(labels.items(), COLOURS, strict=False):
+        runs = [run for run in select(results, is_over=True) if re.fullmatch(f"{preset}-.*breakout", run["name"])]
+        curves = [[(env_steps / 1e6, value) for _, env_steps, value in run["curve"]] for run in runs]
+        draw_band(axes, curves, colour, f"{label}, {count_runs(len(runs))}")
+    axes.set(xlabel="million env_steps of all nodes", ylabel="training return", xlim=(0, None), ylim=(0, None))
+    axes.set_title("Breakout: three sets of settings, all run by zpala", fontsize="medium")
+    axes.legend(frameon=False, loc="lower right", fontsize="small")
+    figure.savefig(picture, metadata={"Software": None})
 
 
 def draw(results: Sequence[Result], picture: Path) -> None:
@@ -285,7 +283,6 @@ def record(folder: Path) -> str:
     draw(results, PICTURE)
     write_table(PAGE, "atari", published_table(results))
     write_table(PAGE, "games", games_table(results))
-    write_table(PAGE, "scaling", scaling_table(results))
     return table(CLAIMS, by_name)
 
 

@@ -52,7 +52,6 @@ class Task:
     alone_step_ms: float = 0.0
 
 
-A2C = (str(HERE / "minatar.toml"), "--total-env-steps", "1000000")
 DQN = (str(HERE / "minatar-dqn.toml"), "--total-env-steps", "100000")
 SMALL = ("--set", "network.hidden_sizes=[128, 128]", "--set", "algorithm.batch_size=128")
 # Without optimiser steps in spare time, the returns don't depend on the machine's load.
@@ -64,11 +63,8 @@ TASKS = {
     "film": Task(f"{ROOT}/examples/falling_film.py:FallingFilm", (*FILM, *NO_COMPILER, "--workers", "2"), 200_000, 0.0),
     "reacher-sac": Task("Reacher-v5", (*SAC, *NO_COMPILER), 12_000, 80.0),
     "reacher-sac-high-lr": Task("Reacher-v5", (*SAC, *NO_COMPILER, "--lr", "1e-3"), 12_000, 80.0),
-    "breakout-a2c": Task("MinAtar/Breakout-v1", A2C, 100_000, 4.0),
-    "invaders-a2c": Task("MinAtar/SpaceInvaders-v1", A2C, 100_000, 4.0),
     "breakout-dqn": Task("MinAtar/Breakout-v1", DQN, 20_000, 400.0, alone_step_ms=50.0),
     "invaders-dqn": Task("MinAtar/SpaceInvaders-v1", DQN, 20_000, 400.0, alone_step_ms=50.0),
-    "qbert": Task("QbertNoFrameskip-v4", ("--preset", "a2c-atari"), 600_000, 0.0),
 }
 
 

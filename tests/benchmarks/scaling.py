@@ -33,6 +33,7 @@ from pathlib import Path
 
 import zpala
 from tests.benchmarks.nodes import LocalNodes, Row
+from tests.benchmarks.pictures import count_runs, draw_band
 from tests.benchmarks.results import Result, append_result, markdown_table, number, read_results, select, source_commit
 from tests.benchmarks.same_run import COLOURS
 from tests.end_to_end.processes import ZPALA
@@ -110,15 +111,6 @@ def atari(game: str, nodes: int) -> Arm:
 
 
 ATARI_5_GAMES = {rom: rom.title().replace("_", "") for rom in ATARI_5}
-# The returns of SLM Lab's A2C after 10 million env_steps, and of Dopamine's Rainbow after 2.5 million.
-PUBLISHED_STICKY = {
-    "BattleZone": (2437, 20209),
-    "DoubleDunk": (-1.69, -18.9),
-    "NameThisGame": (5412, 8604),
-    "Phoenix": (5635, 4830),
-    "Qbert": (12619, 5354),
-    "Atari-5": (14, 43),
-}
 TASKS = {
     "speed-up": [
         *(atari(game, nodes) for game in ("Breakout", "Pong", "Seaquest") for nodes in (1, 4, 16)),
@@ -321,6 +313,24 @@ def table(results: Sequence[Result]) -> str:
     return markdown_table([*headings, "final return", "times fewer env_steps", "times less time"], rows)
 
 
+def gain_table(results: Sequence[Result]) -> str:
+    """Returns a row for each arm with several nodes, with the range of its seeds' speed-ups."""
+
+    def span(cells: Sequence[str]) -> str:
+        reached = sorted((cell for cell in cells if cell != "not reached"), key=float)
+        if not reached:
+            return "not reached"
+        text = " to ".join(dict.fromkeys((reached[0], reached[-1])))
+        return text if len(reached) == len(cells) else f"{text}; {len(cells) - len(reached)} not reached"
+
+    rows = []
+    for _, nodes, name in sorted({(run["game"], run["nodes"], run["name"]) for run in longest_runs(results)}):
+        if nodes > 1:
+            seeds = [speed_ups(results, run) for run in longest_runs(results, name=name)]
+            rows.append([name, len(seeds), *map(span, zip(*seeds, strict=True))])
+    return markdown_table(["game and nodes", "seeds", "times fewer env_steps", "times less time, estimated"], rows)
+
+
 def rule_table(results: Sequence[Result]) -> str:
     """Returns a row for each learner and number of nodes on MinAtar, with and without the rule."""
     rows = []
@@ -346,11 +356,10 @@ def atari_5_table(results: Sequence[Result]) -> str:
             each_seed = ", ".join(with_error(*run["after_final_averaging"]) for run in runs)
             normalised = human_normalized(rom, returns[rom])
             assert normalised is not None
-            rows.append([game, each_seed, f"{100 * normalised:.0f} %", *map(number, PUBLISHED_STICKY[game])])
+            rows.append([game, each_seed, f"{100 * normalised:.0f} %"])
     if (score := summarise(returns).get("Atari-5")) is not None:
-        rows.append(["Atari-5", "", *(f"{percent:.0f} %" for percent in (100 * score, *PUBLISHED_STICKY["Atari-5"]))])
-    headings = ["game", "evaluation return", "human-normalised", "A2C after 10 million", "Rainbow after 2.5 million"]
-    return markdown_table(headings, rows)
+        rows.append(["Atari-5", "", f"{100 * score:.0f} %"])
+    return markdown_table(["game", "evaluation return", "human-normalised"], rows)
 
 
 def qbert_table(results: Sequence[Result]) -> str:
@@ -368,28 +377,32 @@ def with_error(mean: float, error: float) -> str:
 
 
 def draw(results: Sequence[Result], picture: Path) -> None:
-    """Draws the evaluation returns of 1, 4 and 16 nodes over the estimated time, in a panel for each game."""
+    """Draws the evaluation returns of 1, 4 and 16 nodes over the env_steps per node, and over the estimated time."""
     from matplotlib.figure import Figure
 
-    colours = dict(zip((1, 4, 16), COLOURS, strict=False))
     runs = longest_runs(results, has_rule=True, link_mbit=1000, learner="a2c")
-    runs = [run for run in runs if run["curve"] and run["nodes"] in colours and speed_of(results, run["name"])]
-    games = list(dict.fromkeys(run["game"] for run in runs))
+    runs = [run for run in runs if run["curve"] and speed_of(results, run["name"])]
+    # The curves of Seaquest rise and fall by as much as they gain, so only the table has that game.
+    games = [game for game in ("Breakout", "Pong") if select(runs, game=game)]
     if not games:
         return
-    figure = Figure(figsize=(max(5.0, 3.2 * len(games)), 3.4), dpi=100, layout="constrained")
-    lines = {}
-    for game, axes in zip(games, figure.subplots(1, len(games), squeeze=False).flat, strict=True):
-        for run in sorted(select(runs, game=game), key=lambda run: run["nodes"]):
-            minutes = [steps / speed_of(results, run["name"]) / 60 for steps, _, _ in run["curve"]]
-            returns = [value for _, value, _ in run["curve"]]
-            (lines[str(run["nodes"])],) = axes.plot(minutes, returns, ".-", color=colours[run["nodes"]])
-        axes.set(title=game, xlabel="estimated minutes", ylabel="evaluation return", xlim=(0, None))
-        axes.grid(visible=True, linewidth=0.5, alpha=0.4)
-        axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(lines.values(), lines.keys(), title="nodes", frameon=False, loc="outside right upper")
-    method = "Time is env_steps per node, divided by the speed of two\nsuch nodes with a core each and a 1 Gbit/s link."
-    figure.supxlabel(method, fontsize="small")
+    figure = Figure(figsize=(8.0, 2.5 * len(games)), dpi=100, layout="constrained")
+    grid = figure.subplots(len(games), 2, sharex="col", sharey="row", squeeze=False)
+    for game, (over_steps, over_time) in zip(games, grid, strict=True):
+        for nodes, colour in zip((16, 4, 1), COLOURS, strict=False):
+            seeds = select(runs, game=game, nodes=nodes)
+            speed = speed_of(results, f"{game}-{nodes}")
+            if seeds and speed:
+                label = f"{nodes} node{'' if nodes == 1 else 's'}, {count_runs(len(seeds))}"
+                for axes, env_steps_per_unit in ((over_steps, 1000), (over_time, 60 * speed)):
+                    curves = [[(steps / env_steps_per_unit, mean) for steps, mean, _ in run["curve"]] for run in seeds]
+                    draw_band(axes, curves, colour, label)
+        over_steps.set(ylabel=f"{game}: evaluation return")
+        over_steps.legend(frameon=False, fontsize="small")
+    grid[0, 0].set(title="measured")
+    grid[0, 1].set(title="estimated")
+    grid[-1, 0].set(xlabel="thousand env_steps per node", xlim=(0, None))
+    grid[-1, 1].set(xlabel="estimated minutes, with one core per node", xlim=(0, None))
     figure.savefig(picture, metadata={"Software": None})
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import time
-from pathlib import Path
 from typing import Any
 
 import gymnasium
@@ -15,34 +14,17 @@ SLOW_FACTOR = 50.0
 
 
 class Uneven(gymnasium.Wrapper[Any, Any, Any, Any]):
-    """A step takes ``step_s`` seconds, and a random ``SLOW_SHARE`` of the steps take ``SLOW_FACTOR`` times as long.
+    """A step takes ``step_s`` seconds, and a random ``SLOW_SHARE`` of the steps take ``SLOW_FACTOR`` times as long."""
 
-    Args:
-        calls: A file that gets a line for every call: its name, its monotonic start time, and the seconds that it
-            sleeps.
-    """
-
-    def __init__(self, id: str, step_s: float, reset_s: float = 0.0, calls: str = "") -> None:
+    def __init__(self, id: str, step_s: float) -> None:
         super().__init__(gymnasium.make(id))
         self._step_s = step_s
-        self._reset_s = reset_s
-        self._calls = calls
         self._random = random.Random()  # not the task's generator, so that the episodes don't depend on the durations
-
-    def reset(self, **arguments: Any) -> Any:
-        self._sleep("reset", self._reset_s)
-        return super().reset(**arguments)
 
     def step(self, action: Any) -> Any:
         factor = SLOW_FACTOR if self._random.random() < SLOW_SHARE else 1.0
-        self._sleep("step", factor * self._step_s)
+        time.sleep(factor * self._step_s)
         return super().step(action)
-
-    def _sleep(self, call: str, seconds: float) -> None:
-        if self._calls:
-            with Path(self._calls).open("a") as file:
-                file.write(f"{call} {time.monotonic()} {seconds}\n")
-        time.sleep(seconds)
 
 
 class Solver(gymnasium.Env[Any, Any]):

@@ -172,6 +172,9 @@ def test_a_seed_that_stays_below_one_node_does_not_hide_the_other_seed() -> None
         "| G-1 | 2 | 800 | 1.00 | 100 | 20, 40 |  |  |",
         "| G-16 | 2 | 50 | 1.00 | 50 | 60, 29 | 28.0, not reached | 14.0, not reached |",
     ]
+    results.append(run(16, 50, 30.0))
+    last_row = "| G-16 | 3 | 14.0 to 28.0; 1 not reached | 7.0 to 14.0; 1 not reached |"
+    assert scaling.gain_table(results).splitlines()[2:] == [last_row]
 
 
 def test_no_run_starts_from_a_timing_beside_another_load(tmp_path: Path) -> None:

@@ -45,7 +45,7 @@ def anchors(page: str) -> set[str]:
 
 @pytest.mark.parametrize("name", PAGES)
 def test_links_lead_somewhere(name: str) -> None:
-    for link in re.findall(r"\]\(([^)\s]+)\)", PAGES[name]):
+    for link in re.findall(r'(?:\]\(|<img src=")([^)"\s]+)[)"]', PAGES[name]):
         if link.startswith("https://"):
             continue
         file, _, anchor = link.partition("#")
@@ -88,10 +88,10 @@ def test_the_home_page_lists_every_page() -> None:
 
 
 def test_the_tests_that_the_papers_name_exist() -> None:
-    links = re.findall(r"\[(test_\w+)\]\((.+?)\)", MANUAL["results/papers.md"])
+    links = re.findall(r"\[(test_\w+)\]\((.+?)\)", MANUAL["concepts/architecture.md"])
     assert links
     for name, file in links:
-        assert f"def {name}(" in (DOCS / "results" / file).read_text(encoding="utf-8"), name
+        assert f"def {name}(" in (DOCS / "concepts" / file).read_text(encoding="utf-8"), name
 
 
 def test_the_reference_has_every_public_name() -> None:

@@ -31,6 +31,7 @@ from numpy.typing import NDArray
 
 from tests.benchmarks.peers.tasks import BEACON_VARIABLE, STEPS_VARIABLE
 from tests.benchmarks.results import ROOT, Result, append_result, markdown_table, read_results, select, source_commit
+from tests.benchmarks.same_run import COLOURS
 from tests.ports import free_ports
 from tests.waiting import wait_until
 
@@ -201,6 +202,28 @@ def kills_table(results: Sequence[Result]) -> str:
             phases = (run, run["last_killed"], run["first_killed"])
             rows.append([NAMES[run["trainer"]], *(f"{phase['env_steps_per_s']:.0f}" for phase in phases)])
     return markdown_table(["env_steps/s", "all machines", "last machine killed", "first machine killed, too"], rows)
+
+
+def draw_kills(results: Sequence[Result], picture: Path) -> None:
+    """Draws the speed of each trainer with eight machines, before and after the kills."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(7.0, 2.9), dpi=110, layout="constrained")
+    axes = figure.subplots()
+    positions = np.arange(3)
+    for trainer, offset, colour in (("zpala", -0.19, COLOURS[0]), ("rllib", 0.19, COLOURS[1])):
+        (run,) = select(results, trainer=trainer, machines=8)
+        speeds = [phase["env_steps_per_s"] for phase in (run, run["last_killed"], run["first_killed"])]
+        bars = axes.bar(positions + offset, speeds, width=0.35, color=colour, label=NAMES[trainer])
+        axes.bar_label(bars, fmt="{:.0f}", padding=2)
+    axes.set_xticks(
+        positions, ["eight machines", "last machine killed", "first machine killed, too\n(Ray's head node)"]
+    )
+    axes.margins(y=0.1)
+    axes.set(ylabel="env_steps/s of PPO")
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.legend(frameon=False, loc="outside right upper")
+    figure.savefig(picture, metadata={"Software": None})
 
 
 def main() -> None:

@@ -1,0 +1,53 @@
+"""The README and the results stay short, and the figures in their sentences are those of the data."""
+
+from __future__ import annotations
+
+import statistics
+
+from tests.benchmarks import atari_3, pages, scaling
+from tests.benchmarks.results import select
+from tests.pages.markdown import MANUAL, PAGES
+
+README = PAGES["README.md"]
+RESULTS = MANUAL["results/README.md"]
+
+
+def test_a_visitor_can_read_the_pages_in_minutes() -> None:
+    assert len(README.split()) <= 900
+    assert len(RESULTS.split()) <= 700
+    assert sum(len(page.split()) for name, page in MANUAL.items() if name.startswith("results/")) <= 4000
+
+
+def test_the_returns_on_breakout() -> None:
+    runs = [run for run in pages.data("papers") if run["name"] in ("pala-4-breakout", "pala-4-second-breakout")]
+    first, second = (statistics.mean(run["evaluation"]) for run in runs)
+    assert f"score {first:.0f} and {second:.0f} on Breakout" in README
+    assert "each within one core hour" in README
+    assert max(run["cpu_hours"] for run in runs) < 1
+
+
+def test_the_atari_3_scores() -> None:
+    learners = pages.atari_3_learners()
+    ours, ppo = (atari_3.percent(learners[name]) for name in (atari_3.OURS, "PPO"))
+    assert f"is {ours:.0f} % against {ppo:.0f} %" in README
+    assert f"score of {ours:.0f} %, where PPO has {ppo:.0f} %" in RESULTS
+
+
+def test_the_gain_of_more_nodes() -> None:
+    results = pages.data("scaling")
+    seeds = [scaling.speed_ups(results, run) for run in scaling.longest_runs(results, name="Breakout-16")]
+    fewer_env_steps, less_time = (statistics.median(map(float, column)) for column in zip(*seeds, strict=True))
+    assert f"{fewer_env_steps:.0f} times fewer steps each" in README
+    assert f"{fewer_env_steps:.0f} times fewer env_steps each, in the median of {len(seeds)} runs" in RESULTS
+    assert f"**estimated** {less_time:.0f} times less time" in RESULTS
+    (four_nodes,) = scaling.longest_runs(results, name="Breakout-4")
+    assert f"Four nodes need {float(scaling.speed_ups(results, four_nodes)[0]):.0f} times fewer" in RESULTS
+
+
+def test_the_speeds_beside_rllib() -> None:
+    (ours,) = select(pages.data("peers"), trainer="zpala", machines=8)
+    (rllib,) = select(pages.data("peers"), trainer="rllib", machines=8)
+    assert f"{ours['env_steps_per_s'] / rllib['env_steps_per_s']:.1f} times as fast as RLlib's" in RESULTS
+    kept = f"{100 * ours['first_killed']['env_steps_per_s'] / ours['env_steps_per_s']:.0f} % of its speed"
+    assert kept in README
+    assert kept in RESULTS
