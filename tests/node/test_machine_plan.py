@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -35,6 +36,7 @@ SAC = {"preset": "sac-simulator"}
 VECTOR = SimulatorProfile(step_s=0.0, computes=True)
 ONE_MS = SimulatorProfile(step_s=0.001, computes=True, can_share=True)
 COMPUTES = SimulatorProfile(step_s=0.05, computes=True, can_share=True)
+UNSHARED = SimulatorProfile(step_s=0.05, computes=True)
 WAITS = SimulatorProfile(step_s=0.05)
 # The settings, and the preflight check's workers and profile.
 TASKS: dict[str, tuple[dict[str, Any], int, SimulatorProfile]] = {
@@ -47,6 +49,8 @@ TASKS: dict[str, tuple[dict[str, Any], int, SimulatorProfile]] = {
     "sac, 1 ms": (SAC, 0, ONE_MS),
     "a2c, computes": ({}, 16, COMPUTES),
     "ppo, computes": (PPO, 16, COMPUTES),
+    "a2c, unshared": ({}, 16, UNSHARED),
+    "ppo, unshared": (PPO, 16, UNSHARED),
     "a2c, waits": ({}, 16, WAITS),
     "ppo, waits": (PPO, 16, WAITS),
 }
@@ -63,6 +67,8 @@ PLANS = {
     "sac, 1 ms": "1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0",
     "a2c, computes": "1 1 2 | 2 1 4 | 8 1 4 | 16 1 8 | 2 1 4 | 4 1 8 | 16 1 8",
     "ppo, computes": "1 1 2 | 2 1 4 | 4 1 8 | 4 1 16 | 2 1 4 | 4 1 8 | 4 1 16",
+    "a2c, unshared": "1 1 8 | 1 1 8 | 2 1 16 | 8 1 16 | 1 1 8 | 2 1 16 | 8 1 16",
+    "ppo, unshared": "1 1 2 | 1 1 8 | 2 1 16 | 4 1 16 | 1 1 8 | 2 1 16 | 4 1 16",
     "a2c, waits": "4 1 16 | 4 1 16 | 4 1 16 | 4 1 16 | 4 1 16 | 4 1 16 | 4 1 16",
     "ppo, waits": "4 1 16 | 4 1 16 | 4 1 16 | 4 1 16 | 4 1 16 | 4 1 16 | 4 1 16",
 }
@@ -102,7 +108,9 @@ def test_no_plan_exceeds_the_memory_or_computes_on_more_cores_than_there_are(tas
             machine = Machine(cores, gpus, memory_gb * GB)
             plan = plan_machine(machine, workload, learning)
             assert memory_needed(plan, machine, workload, learning) < machine.memory_bytes
-            if workload.simulator.computes:  # A node's threads and its workers take turns.
+            if task == "a2c, unshared" and cores < 8:  # It would learn worse from less than half of its batch.
+                assert (plan.nodes, plan.node.started_workers) == (1, 8)
+            elif workload.simulator.computes:  # A node's threads and its workers take turns.
                 assert plan.nodes * max(plan.node.threads, plan.node.started_workers) <= cores
 
 
@@ -142,11 +150,38 @@ def test_the_preset_gala_gets_the_four_nodes_of_its_learning_rate(machine: Machi
     assert plan_of(workload_of("breakout", {"preset": "gala"}), machine).nodes == 4
 
 
-@pytest.mark.parametrize(("cores", "nodes"), [(8, 1), (32, 2), (128, 8)])
-def test_simulators_that_need_their_own_process_get_as_few_nodes_as_fill_the_cores(cores: int, nodes: int) -> None:
-    workload = workload_of("a2c, computes")._replace(simulator=COMPUTES.model_copy(update={"can_share": False}))
-    plan = plan_of(workload, LARGE._replace(cores=cores))
-    assert (plan.nodes, plan.node.started_workers) == (nodes, 16)
+@pytest.mark.parametrize(
+    ("settings", "nodes", "environments"),
+    [
+        ({}, 1, 4),
+        ({"algorithm.name": "dqn"}, 1, 4),
+        ({"algorithm.share_steps": False}, 1, 8),
+        ({"algorithm.name": "a2c"}, 1, 8),
+        ({"algorithm.name": "a2c"}, 4, 2),
+        ({"environment.num_envs": 16}, 1, 16),
+        ({"preset": "ppo-cartpole"}, 1, 8),
+        ({"preset": "cartpole"}, 1, 16),  # PPO doesn't use the values for A2C.
+        ({"node.num_envs": 9}, 1, 9),
+        ({"environment.workers": 16}, 1, 16),
+        ({"run.deterministic": True}, 1, 16),
+    ],
+)
+def test_simulators_that_need_a_process_and_a_core_fit_the_cores_unless_their_number_is_given(
+    tmp_path: Path, settings: dict[str, Any], nodes: int, environments: int
+) -> None:
+    workload = workload_of("ppo, unshared", settings)
+    file = tmp_path / "config.toml"
+    file.write_text(workload.config.to_toml())
+    for config in (workload.config, load_config(file, {})):  # The nodes of a launch and of a resume read the file.
+        node = plan_node(workload._replace(config=config), cores=4 // nodes, run_nodes=nodes)
+        assert node.environments == environments
+        assert node.workers >= environments, "no two simulators share a process"
+        assert config.values()["environment.num_envs"] == workload.config.environment.num_envs
+
+
+def test_fast_simulators_that_need_a_process_keep_their_number() -> None:
+    workload = workload_of("ppo, unshared")._replace(simulator=SimulatorProfile(step_s=0.0001, computes=True))
+    assert plan_node(workload, cores=2, run_nodes=1).environments == 16
 
 
 def test_large_simulators_get_fewer_nodes() -> None:
@@ -173,6 +208,7 @@ def test_the_users_numbers_win() -> None:
     assert plan_of(workload, nodes=20) == (20, (3, 5, 0), "")
     assert plan_of(workload).nodes == 6, "the nodes have room for their threads"
     assert plan_node(workload_of("breakout"), cores=2, run_nodes=16, in_hosts=9).environments == 9
+    assert plan_node(workload_of("ppo, unshared"), cores=2, run_nodes=1, in_hosts=9).environments == 9
     given_workers = workload_of("ppo, waits", {"environment.workers": 7})._replace(workers=7)
     assert plan_of(given_workers, MACHINES[0]).node.workers == 7
 

@@ -362,17 +362,24 @@ class Config(Section):
         environment_names = [self.environment.id, *self.environment.controller_names]
         return [*environment_names, self.network.name, *algorithm_names, *wrappers_and_callbacks]
 
+    @property
+    def has_given_num_envs(self) -> bool:
+        """Whether ``environment.num_envs`` is a choice, such as the user's or a preset's, instead of the default."""
+        return self.preset is not None or "num_envs" in self.environment.model_fields_set
+
     def values(self) -> dict[str, object]:
         """Returns all settings by dotted name, with TOML's types. A setting without a value is None."""
         names = [name for name, _ in fields(type(self.algorithm))]
-        return dict.fromkeys(names) | dict(toml_source(self.to_toml(), "").values)
+        written = toml_source(self.to_toml(), "").values
+        return {**dict.fromkeys(names), "environment.num_envs": self.environment.num_envs, **written}
 
     def to_toml(self, *, everything: bool = True) -> str:
         """Returns the text of a TOML file from which this configuration can be loaded again.
 
         A setting that is None is written only if it was set explicitly, so that no preset replaces
         it. Without ``everything``, a setting that has been left at its default is written only if it belongs
-        to ``[algorithm]`` or to ``_ALWAYS_WRITTEN``.
+        to ``[algorithm]`` or to ``_ALWAYS_WRITTEN``. The default of ``environment.num_envs`` is never written, so that
+        ``has_given_num_envs`` stays false for the nodes that read the file.
         """
         tables: dict[str, object] = {} if self.preset is None else {"preset": self.preset}
         for name in SECTIONS:
@@ -393,6 +400,8 @@ class Config(Section):
                 for field, value in values.items()
                 if value is not None or field in section.model_fields_set
             }
+            if name == "environment" and not self.has_given_num_envs:
+                table.pop("num_envs", None)
             if table:
                 tables[name] = table
         if everything:
@@ -403,7 +412,7 @@ class Config(Section):
 
 
 SECTIONS: tuple[str, ...] = tuple(name for name in Config.model_fields if name != "preset")
-_ALWAYS_WRITTEN = ("run.seed", "run.total_env_steps", "environment.id", "environment.num_envs")
+_ALWAYS_WRITTEN = ("run.seed", "run.total_env_steps", "environment.id")
 
 
 def fields(algorithm: type[AlgorithmSettings] = AlgorithmSettings) -> Iterator[tuple[str, Any]]:

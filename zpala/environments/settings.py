@@ -65,7 +65,8 @@ class EnvironmentConfig(Section):
         ge=1,
         le=65_536,
         description="Number of environments per node. With a2c and nstep_q, if a node would have "
-        "to step them in turns, the nodes divide this number among themselves.",
+        "to step them in turns, the nodes divide this number among themselves. If neither you nor a preset "
+        "gives it, and each simulator needs a core and a process, a node runs only as many as fit its cores.",
     )
     workers: Annotated[int, Field(ge=0, le=WORKERS_MAX)] | Literal["auto"] = Field(
         "auto",

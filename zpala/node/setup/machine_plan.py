@@ -102,6 +102,8 @@ def plan_node(workload: Workload, cores: int, run_nodes: int, in_hosts: int | No
     """Plans one of a run's ``run_nodes`` nodes, which has ``cores`` cores. ``in_hosts`` is its ``envs=N``."""
     config, spec, workers, simulator = workload
     given_envs = given_environments(config, in_hosts, cores)
+    if given_envs is None and _fits_simulators_to_cores(workload):
+        given_envs = min(config.environment.num_envs, max(cores, _fewest_environments(workload, run_nodes)))
     parallel = min(cores, given_envs or config.environment.num_envs)
     if simulator.can_share and workers:
         workers = min(workers, cores)
@@ -147,8 +149,9 @@ def _nodes_for_cores(cores: int, workload: Workload) -> int:
     config, spec, workers, simulator = workload
     settings = config.environment
     environments = config.node.num_envs or settings.num_envs
-    if workers and settings.cores is not None:
-        return max(1, min(math.ceil(cores / (environments * settings.cores)), cores // settings.cores))
+    simulator_cores = 1 if _fits_simulators_to_cores(workload) else settings.cores
+    if workers and simulator_cores is not None:
+        return max(1, min(math.ceil(cores / (environments * simulator_cores)), cores // simulator_cores))
     threads = config.node.threads
     if threads == "auto":
         threads = THREADS_PER_NODE if spec.images else 1
@@ -189,6 +192,29 @@ def _limits(machine: Machine, workload: Workload, learning: Learning) -> list[tu
     limits.append((NODES_MAX, f"more than {NODES_MAX} nodes gain little"))
     limits.append((max(by_budget, least), "the budget (--total-env-steps) is too small for more nodes"))
     return limits
+
+
+def _fits_simulators_to_cores(workload: Workload) -> bool:
+    """Returns whether the plan assumes ``environment.cores = 1``, as each simulator needs a core and a process."""
+    config, _, workers, simulator = workload
+    is_given = config.has_given_num_envs or config.node.num_envs or config.environment.workers != "auto"
+    if is_given or config.run.deterministic or not workers or simulator.can_share:
+        return False
+    # The worker of a faster simulator mostly waits for its node.
+    return simulator.computes and (simulator.step_s or 0.0) >= WORKER_STEP_S
+
+
+def _fewest_environments(workload: Workload, run_nodes: int) -> int:
+    """Returns the number of environments that a node keeps even if it has fewer cores.
+
+    A shared batch has the same size with any number. Own rollouts shrink, and A2C needed more env_steps with an eighth
+    of its batch, but not with half; see ``tests/benchmarks/few_environments.py``.
+    """
+    config = workload.config
+    # A batch of images may be too large to be shared.
+    if config.gossip.enabled and getattr(config.algorithm, "share_steps", False) and not workload.spec.images:
+        return 1
+    return math.ceil(config.environment.num_envs / (2 * run_nodes))
 
 
 def _is_slow(workload: Workload) -> bool:
