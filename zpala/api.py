@@ -496,7 +496,7 @@ def train(
     Args:
         run_file: A TOML file with settings. With ``resume=True``, the run directory instead.
         nodes: Number of nodes, from 1 to 256. Each node is a process or a job, and they
-            average their models. By default, zpala plans them for this machine, or starts 4 on Slurm and Ray.
+            average their models. By default, zpala plans them for this machine or Ray, or starts 4 on Slurm.
             A resumed run keeps its number.
         peers: A hosts.txt, instead of ``nodes``. zpala starts one node for each line, over ssh.
         slurm: The options of sbatch, such as "-p cpu -c 16 -t 4:00:00". zpala submits one job for

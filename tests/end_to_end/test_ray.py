@@ -76,12 +76,13 @@ class Machine:
     """A machine of the cluster, which is the head if ``head`` is None. No route leads out of the cluster."""
 
     _numbers = itertools.count(2)
+    _namespaces = itertools.count()
 
     def __init__(self, disk: Path, head: Machine | None, *options: object) -> None:
         number = 1 if head is None else next(self._numbers)
         self.disk = disk
         self.address = f"10.97.33.{number}"
-        self.name = f"zpala{os.getpid()}r{number}"
+        self.name = f"zpala{os.getpid()}r{next(self._namespaces)}"
         self._processes = Processes(disk)
         (disk / "work").mkdir(parents=True)
         run("ip", "netns", "add", self.name)
@@ -228,12 +229,26 @@ def test_a_run_survives_a_lost_raylet_and_ctrl_c(head: Machine, workers: Workers
     assert all(stopped.values())
 
     directory = latest.resolve()
-    launcher = head.start(*ZPALA, *LAUNCH, "-n", 2)
+    launcher = head.start(*ZPALA, *LAUNCH)
     launcher.wait_for("continuing this run")
     launcher.wait_for("averaged with 1/1")
+    assert "plan: 2 node(s)" in head.output(*ZPALA, *LAUNCH, "--dry-run"), "a new run would wait for four"
     assert head.output(*ZPALA, "stop", "runs/latest").count(": stopped") == 2
     assert launcher.end() == ExitCode.STOPPED, launcher.text
     assert all(saved_steps(directory / "nodes" / name) > steps for name, steps in stopped.items())
+
+
+def test_the_default_number_of_nodes_is_planned_for_the_machines(tmp_path: Path) -> None:
+    """It has its own cluster, because Ray may still count the machines of earlier tests."""
+    with closing(Machine(tmp_path / "head", None, "--num-cpus", 3, "--memory", 64 * 2**30)) as head:
+        head.wait_for_ray()
+        with Workers(head, tmp_path) as workers:
+            workers.add(cpus=5)
+            command = (*ZPALA, "launch", "--ray", "--dry-run")
+            assert "plan: 8 node(s) on Ray" in head.output(*command)
+            assert "plan: 3 node(s) on Ray" in head.output(*command, "--cpus", 2), "a node can't span machines"
+            assert "plan: 4 node(s) on Ray" in head.output(*command, "--algorithm", "ppo"), "the update limits PPO"
+        assert not list((head.disk / "work").iterdir())
 
 
 def test_a_stopped_job_continues_on_another_machine(head: Machine, workers: Workers) -> None:

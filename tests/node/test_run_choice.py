@@ -280,7 +280,7 @@ def test_a_launch_on_other_machines_returns_to_a_finished_run_until_it_has_all_f
 
 def test_only_a_run_that_continues_keeps_its_number_of_nodes() -> None:
     def count(again: Invocation, is_seed: bool = False) -> int | None:
-        return earlier_node_count(again.config, again.manifest, is_seed=is_seed)
+        return earlier_node_count(replace(again, is_seed=is_seed))
 
     start_run(launch_command(3))
     assert count(launch_command()) == 3

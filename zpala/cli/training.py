@@ -76,7 +76,7 @@ def launch(
             min=1,
             max=256,
             help="Number of nodes on this machine or on Ray, or of jobs with --slurm (default: planned for this "
-            "machine, or 4 on Ray and Slurm; a resumed run keeps its number).",
+            "machine or Ray, or 4 on Slurm; a resumed run keeps its number).",
         ),
     ] = None,
     slurm: Annotated[
@@ -90,8 +90,8 @@ def launch(
         bool,
         typer.Option(
             "--dry-run",
-            help="Print the plan for this machine, and start nothing. With --slurm: prepare the run, and print the "
-            "first job's script instead of submitting the jobs.",
+            help="Print the plan for this machine or Ray, and start nothing. With --slurm: prepare the run, and "
+            "print the first job's script instead of submitting the jobs.",
         ),
     ] = False,
     ray: Annotated[
@@ -231,7 +231,7 @@ def launch(
         gpus=gpus,
     )
     chosen = choose_nodes(nodes, machines, settings.run.directory if resume else None, earlier_nodes)
-    if dry_run and not isinstance(chosen, RemoteOptions):
+    if dry_run and not (isinstance(chosen, RemoteOptions) and chosen.jobs):
         print_plan(settings, nodes=chosen, resume=resume)
         return
     if seed_list is not None:

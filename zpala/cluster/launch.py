@@ -26,7 +26,7 @@ from zpala.cluster.env_preflight import EnvPreflightReport, preflight_as_job, pr
 from zpala.cluster.fork_server_preload import preload_nodes
 from zpala.cluster.launch_display import RunProgressDisplay, zpala_executable
 from zpala.cluster.local_backend import LocalBackend
-from zpala.cluster.local_planner import LocalPlanner
+from zpala.cluster.local_planner import LocalPlanner, nodes_on_ray
 from zpala.cluster.plan import (
     LaunchPlan,
     RemoteOptions,
@@ -52,7 +52,7 @@ from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ConfigError, Error, ExitCode, RunDirectoryError
 from zpala.gossip.hosts import Host, parse_hosts
 from zpala.node.setup.ignored_settings import advice_on_algorithm
-from zpala.node.setup.machine_plan import FEW_NODES
+from zpala.node.setup.plan_messages import PLAN_PREFIX
 from zpala.node.setup.run_choice import Invocation, choose_run, earlier_node_count, has_finished
 from zpala.node.start import check_wandb
 from zpala.runs import code_snapshot
@@ -84,6 +84,7 @@ if TYPE_CHECKING:
     from zpala.environments.stepping.preflight import PreflightResult
 
 _RESUME = {None: ResumeMode.UNFINISHED, True: ResumeMode.AUTO, False: ResumeMode.NEVER}
+SLURM_JOBS = 4  # the default of -n on Slurm, where no resources are known before the jobs start
 
 _log = logging.getLogger(__name__)
 
@@ -105,7 +106,7 @@ def choose_nodes(
     """
     if machines.ray or (resumed is not None and read_facts(resumed).launcher is LaunchMethod.RAY):
         _check_ray_options(machines)
-        return replace(machines, ray=True, actors=nodes or earlier_nodes or FEW_NODES)
+        return replace(machines, ray=True, actors=nodes or earlier_nodes or 0)
     if machines.cpus is not None or machines.gpus is not None:
         raise ConfigError("--cpus and --gpus are the resources of each node on Ray. Add --ray, or leave them out.")
     if machines.slurm is not None or (resumed is not None and facts_of(resumed) is not None):
@@ -115,7 +116,7 @@ def choose_nodes(
                 "each other and your data on the shared disk: leave these options out."
             )
         sbatch_options(machines.slurm or "")
-        return replace(machines, jobs=nodes or earlier_nodes or FEW_NODES)
+        return replace(machines, jobs=nodes or earlier_nodes or SLURM_JOBS)
     if machines.peers is not None or (resumed is not None and is_on_machines(resumed)):
         if machines.dry_run:
             raise ConfigError(
@@ -136,9 +137,9 @@ def choose_nodes(
 
 
 def _check_ray_options(machines: RemoteOptions) -> None:
-    if machines.peers is not None or machines.slurm is not None or machines.python or machines.dry_run:
+    if machines.peers is not None or machines.slurm is not None or machines.python:
         raise ConfigError(
-            "Ray chooses the machines and the Python of this run. Leave out --peers, --slurm, --python and --dry-run."
+            "Ray chooses the machines and the Python of this run. Leave out --peers, --slurm and --python."
         )
     if machines.detach:
         raise ConfigError("--detach: on Ray, the nodes stop with this command. Use ray job submit --no-wait instead.")
@@ -166,10 +167,14 @@ def launch(
     return launcher.run_on_slurm([config])[0] if launcher.is_on_slurm else launcher.run(config)
 
 
-def print_plan(config: Config, *, nodes: int | None, resume: bool | None) -> None:
-    """Prints how ``launch`` would use this machine. It runs the preflight check, but creates no run."""
+def print_plan(config: Config, *, nodes: int | RemoteOptions | None, resume: bool | None) -> None:
+    """Prints how ``launch`` would use this machine or Ray. It runs the preflight check, but creates no run."""
     launcher = _Launcher(config, nodes, resume, verbose=False)
-    for line in launcher.planner.describe(launcher.count_local_nodes(config)):
+    count = launcher.count_nodes(config)
+    if isinstance(nodes, RemoteOptions):
+        print_result(f"{PLAN_PREFIX}{count} node(s) on Ray")
+        return
+    for line in launcher.planner.describe(count):
         print_result(line)
 
 
@@ -220,11 +225,11 @@ class _Launcher:
         self._has_seeds = has_seeds
         self._machines = machines = nodes if isinstance(nodes, RemoteOptions) else RemoteOptions()
         self._is_local = not isinstance(nodes, RemoteOptions)
-        self._local_nodes = nodes if isinstance(nodes, int) else None
+        self._given_nodes = nodes if isinstance(nodes, int) else machines.actors
         self.is_on_slurm = machines.jobs > 0
         exported(machines.export)
         _check_node_settings(config, is_local=self._is_local)
-        self._hosts: Sequence[Host] = ()  # ``run`` sets them for local nodes.
+        self._hosts: Sequence[Host] = ()  # ``run`` sets them for local nodes and on Ray.
         if self._is_local:
             check_wandb(config)
         elif self.is_on_slurm:
@@ -237,7 +242,7 @@ class _Launcher:
                 with progress("connecting to Ray"):
                     connect()
             self._hosts, self._machines = _hosts_and_data(machines, config, resume)
-        given_nodes = len(self._hosts) or self._local_nodes
+        given_nodes = len(self._hosts) or self._given_nodes
         load_topology(config.gossip.topology, given_nodes or 1, or_more=not given_nodes)
         self._preflight: PreflightResult | None = None
         with progress("trying the environment and the network"), _shown_warnings() as self._warned:
@@ -249,17 +254,26 @@ class _Launcher:
             with progress("reading the files of --data"):
                 self._data, amount = data_files(self._machines.data)
             self._facts.append(amount)
+        self._nodes_on_ray = 0  # It is planned once, because the nodes of one seed change the cluster's free resources.
+        if machines.ray and not machines.actors:
+            plan = self._launch_plan(config)
+            self._nodes_on_ray = nodes_on_ray(config, self._preflight, plan.cpus, plan.gpus)
+
+    def _launch_plan(self, config: Config) -> LaunchPlan:
+        """Returns an unsaved launch plan with this command's options, over those of the run that it names."""
+        run = config.run.directory
+        plan = (find_plan(run) if run is not None else None) or new_plan(Path(), remote=True)
+        plan.take_options(self._machines)
+        return plan
 
     def _try(self, config: Config) -> EnvPreflightReport:
         resume = _RESUME[self._resume]
         if self._is_local:
             preload_nodes()  # The fork server imports PyTorch while the settings are checked.
-            self._preflight, findings = preflight_here(config, resume, self._local_nodes or 1)
+            self._preflight, findings = preflight_here(config, resume, self._given_nodes or 1)
             self.planner = LocalPlanner(config, self._preflight)
             return findings
-        run = config.run.directory
-        plan = (find_plan(run) if run is not None else None) or new_plan(Path(), remote=True)
-        plan.take_options(self._machines)
+        plan = self._launch_plan(config)
         if plan.no_preflight:
             return EnvPreflightReport(manifest=make_manifest(config, None))
         if self.is_on_slurm and (plan.setup or plan.python or plan.variables):
@@ -270,7 +284,7 @@ class _Launcher:
 
     def run(self, config: Config) -> LaunchResult:
         """Launches one run on this machine, on the machines of hosts.txt, or on Ray."""
-        with self._local_hosts(config), self._opened(config) as (command, run, display, resume):
+        with self._planned_hosts(config), self._opened(config) as (command, run, display, resume):
             is_over = resume and has_finished(run) and not (run / UNFETCHED).exists()
             if self._has_seeds and is_over:
                 display.tell(f"seed {config.run.seed} has finished before, in {run}")
@@ -291,21 +305,22 @@ class _Launcher:
                 with closing(NodeActionExecutor(children, [ObservedNodeStatus()] * len(children))) as loop:
                     return LaunchResult(run, watch.summarise(watch.run(loop)))
 
-    def count_local_nodes(self, config: Config) -> int:
+    def count_nodes(self, config: Config) -> int:
         """Returns the user's number of nodes, or that of the run that continues, or else that of the plan."""
-        nodes = self._local_nodes
-        if nodes is None and self._resume is None:
-            manifest = make_manifest(config, self.planner.workload.spec)
-            nodes = earlier_node_count(config, manifest, is_seed=self._has_seeds)
-        return nodes or self.planner.default_nodes()
+        if self._given_nodes:
+            return self._given_nodes
+        earlier = earlier_node_count(self._invocation(config)) if self._resume is None else None
+        return earlier or self._nodes_on_ray or self.planner.default_nodes()
 
     @contextmanager
-    def _local_hosts(self, config: Config) -> Iterator[None]:
-        """Reserves a port for each node, if the run is on this machine."""
+    def _planned_hosts(self, config: Config) -> Iterator[None]:
+        """Lists the nodes of a run on Ray or on this machine, and reserves a port for each local node."""
+        if self._machines.ray:
+            self._hosts = unplaced_hosts(self.count_nodes(config))
         if not self._is_local:
             yield
             return
-        with reserved_ports(self.count_local_nodes(config)) as ports:
+        with reserved_ports(self.count_nodes(config)) as ports:
             lines = "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in enumerate(ports))
             self._hosts = list(parse_hosts(lines, "hosts.txt"))
             yield
@@ -345,12 +360,9 @@ class _Launcher:
                 outcomes.append(LaunchResult(run, status))
             return outcomes
 
-    @contextmanager
-    def _opened(self, config: Config) -> Iterator[tuple[Invocation, Path, RunProgressDisplay, bool]]:
-        """Locks the run directory, and yields the ``Invocation``, that directory, the display, and a resume flag."""
-        resume = self._resume
+    def _invocation(self, config: Config) -> Invocation:
         runs = RUNS
-        if self._machines.ray and not resume:
+        if self._machines.ray and not self._resume:
             runs = lasting_path(RUNS)
             config = config.with_run(directory=config.run.directory and lasting_path(config.run.directory))
         manifest = make_manifest(config, self._preflight.spec if self._preflight else None).model_copy(
@@ -368,9 +380,13 @@ class _Launcher:
             hosts_text = "".join(f"{host.line}\n" for host in self._hosts)
             remote = LaunchMethod.RAY if self._machines.ray else LaunchMethod.SSH
             run_facts = LaunchInfo(launcher=LaunchMethod.LOCAL if self._is_local else remote, nodes=len(self._hosts))
-        command = Invocation(
-            config, manifest, hosts_text, node=None, is_seed=self._has_seeds, facts=run_facts, runs=runs
-        )
+        return Invocation(config, manifest, hosts_text, node=None, is_seed=self._has_seeds, facts=run_facts, runs=runs)
+
+    @contextmanager
+    def _opened(self, config: Config) -> Iterator[tuple[Invocation, Path, RunProgressDisplay, bool]]:
+        """Locks the run directory, and yields the ``Invocation``, that directory, the display, and a resume flag."""
+        resume = self._resume
+        command = self._invocation(config)
         with _taken_run(command, _RESUME[resume]) as run:
             facts = list(self._facts)
             if self._is_local:
@@ -389,7 +405,7 @@ class _Launcher:
                 others = "; the other seeds don't wait for it" if self.is_on_slurm else ""
                 facts.append(f"seed {config.run.seed}{others}")
             names = [host.name for host in self._hosts]
-            display = RunProgressDisplay(config, run, names, own_stdout(), facts=facts, verbose=self._verbose)
+            display = RunProgressDisplay(command.config, run, names, own_stdout(), facts=facts, verbose=self._verbose)
             display.omit(self._warned)
             yield command, run, display, bool(resume or used_directories)
 
@@ -449,7 +465,7 @@ def _start_jobs(runs: Sequence[SlurmLaunch], machines: RemoteOptions, check: Cal
 def _hosts_and_data(
     machines: RemoteOptions, config: Config, resume: bool | None
 ) -> tuple[Sequence[Host], RemoteOptions]:
-    """Returns the hosts of ``--peers`` or ``--ray``, and the options ``machines`` with absolute ``--data`` paths.
+    """Returns the hosts of ``--peers``, if any, and the options ``machines`` with absolute ``--data`` paths.
 
     A resumed run keeps its earlier hosts and data unless the command gives new ones.
     """
@@ -457,7 +473,7 @@ def _hosts_and_data(
     plan = load_plan(run) if resume and run is not None and is_on_machines(run) else None
     data = [Path(os.path.abspath(path)) for path in machines.data] or (plan.data if plan else [])
     if machines.ray:
-        hosts = unplaced_hosts(machines.actors)
+        hosts = []
         if machines.gpus is None and config.node.device.startswith("cuda") and not (plan and plan.gpus):
             machines = replace(machines, gpus=1.0)
     elif machines.peers is not None:

@@ -1,17 +1,19 @@
-"""Applies ``plan_machine`` to the machine of ``zpala launch``."""
+"""Applies ``plan_machine`` to the machine of ``zpala launch``, or to its Ray cluster."""
 
 from __future__ import annotations
 
+import math
 from contextlib import suppress
 
 import torch
 
+from zpala.cluster.ray.connection import free_room
 from zpala.config.sections import Config
 from zpala.environments.stepping.preflight import PreflightResult
 from zpala.errors import ConfigError
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.machine_facts import learning_of, this_machine
-from zpala.node.setup.machine_plan import Workload, plan_machine
+from zpala.node.setup.machine_plan import FEW_NODES, Learning, Machine, Workload, plan_machine
 from zpala.node.setup.plan_messages import describe_idle_cores, describe_plan
 from zpala.system.global_state import torch_threads
 from zpala.transport.topology_files import load_topology
@@ -23,18 +25,10 @@ class LocalPlanner:
     def __init__(self, config: Config, preflight: PreflightResult) -> None:
         self.workload = Workload(config, preflight.spec, preflight.workers, preflight.simulator)
         self._machine = this_machine(config)
-        with torch_threads(1):  # See ``preflight_here``.
-            algorithm = create_algorithm(config, preflight.spec, 0, torch.device("cpu"))
-        self._learning = learning_of(config, preflight.spec, algorithm, self._machine)
+        self._learning = _learning_on(self._machine, self.workload)
 
     def default_nodes(self) -> int:
-        """Returns the most nodes up to the plan's that the topology allows, or else the fewest that it needs."""
-        topology = self.workload.config.gossip.topology
-        planned = plan_machine(self._machine, self.workload, self._learning).nodes
-        for nodes in range(planned, 0, -1):
-            with suppress(ConfigError):
-                return load_topology(topology, nodes).size
-        return load_topology(topology, planned, or_more=True).size
+        return _allowed_nodes(self.workload.config, plan_machine(self._machine, self.workload, self._learning).nodes)
 
     def describe(self, nodes: int) -> list[str]:
         """Returns the lines that tell the user how ``nodes`` nodes will use this machine."""
@@ -44,3 +38,29 @@ class LocalPlanner:
         advice = f"To use more, give -n {allowed} (in Python, nodes={allowed})" if allowed > nodes else ""
         idle = describe_idle_cores(plan, default, self._machine, self.workload, advice)
         return [describe_plan(plan, self._machine, self.workload.spec), *idle]
+
+
+def nodes_on_ray(config: Config, preflight: PreflightResult | None, cpus: int, gpus: float) -> int:
+    """Returns the default number of nodes with ``cpus`` and ``gpus`` each, by planning the cluster as one machine."""
+    room, memory_bytes = free_room(cpus, gpus)
+    # Where the plan has fewer nodes, it gives each more cores, which ``cpus`` rules out.
+    nodes = FEW_NODES
+    if preflight is not None and room > nodes:
+        machine = Machine(room * cpus, math.ceil(room * gpus), memory_bytes)
+        workload = Workload(config, preflight.spec, preflight.workers, preflight.simulator)
+        nodes = max(nodes, plan_machine(machine, workload, _learning_on(machine, workload)).nodes)
+    return _allowed_nodes(config, min(nodes, room) if room else nodes)  # An autoscaler may still make room.
+
+
+def _learning_on(machine: Machine, workload: Workload) -> Learning:
+    with torch_threads(1):  # See ``preflight_here``.
+        algorithm = create_algorithm(workload.config, workload.spec, 0, torch.device("cpu"))
+    return learning_of(workload.config, workload.spec, algorithm, machine)
+
+
+def _allowed_nodes(config: Config, planned: int) -> int:
+    """Returns the most nodes up to ``planned`` that the topology allows, or else the fewest that it needs."""
+    for nodes in range(planned, 0, -1):
+        with suppress(ConfigError):
+            return load_topology(config.gossip.topology, nodes).size
+    return load_topology(config.gossip.topology, planned, or_more=True).size

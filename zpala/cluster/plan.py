@@ -43,7 +43,7 @@ class RemoteOptions:
     dry_run: bool = False
     no_preflight: bool = False
     ray: bool = False
-    actors: int = 0  # the number of nodes on Ray, or 0 elsewhere; see ``choose_nodes``
+    actors: int = 0  # the number of nodes on Ray, or 0 if the plan chooses it; see ``choose_nodes``
     cpus: int | None = None
     gpus: float | None = None
 

@@ -94,6 +94,20 @@ def live_machines() -> dict[str, str]:
     return {node["NodeID"]: node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
 
 
+def free_room(cpus: int, gpus: float) -> tuple[int, int]:
+    """Returns how many nodes with ``cpus`` and ``gpus`` each fit into the cluster now, and its free memory in bytes."""
+    import ray
+
+    def fitting(resources: Mapping[str, float]) -> int:
+        by_cpus = resources.get("CPU", 0) / cpus
+        return int(min(by_cpus, resources.get("GPU", 0) / gpus) if gpus else by_cpus)
+
+    free = ray.available_resources()
+    # Ray gives the free resources only as a sum, but a node can't span machines.
+    if_idle = sum(fitting(machine["Resources"]) for machine in ray.nodes() if machine["Alive"])
+    return min(if_idle, fitting(free)), int(free.get("memory", 0))
+
+
 class RayConnection:
     """Requests a ``HelperActor`` with Ray's ``options``, and makes calls to its helper as ``SshConnection`` does.
 

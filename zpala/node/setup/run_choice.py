@@ -208,14 +208,13 @@ def earlier_manifest(config: Config, resume: ResumeMode) -> Manifest | None:
     return None
 
 
-def earlier_node_count(config: Config, manifest: Manifest, *, is_seed: bool) -> int | None:
-    """Returns the number of nodes of the run that a local ``zpala launch`` without -n would continue, or None."""
-    command = Invocation(config, manifest, "", node=None, is_seed=is_seed)
-    named = config.run.directory
-    for run in [named] if named else _numbered_runs(_stem(config, command.origin)):
+def earlier_node_count(command: Invocation) -> int | None:
+    """Returns the number of nodes of the run that ``command``, a ``zpala launch`` without -n, continues, or None."""
+    named = command.config.run.directory
+    for run in [named] if named else _numbered_runs(_stem(command.config, command.origin), command.runs):
         facts = read_facts(run)
         directories = command.own_directories(run)
-        if facts.launcher is not LaunchMethod.LOCAL or not directories:
+        if facts.launcher is not command.facts.launcher or not directories:
             continue
         if named or (_differences(command, directories[0]) == {} and not _obstacle(command, run)):
             return facts.nodes or None
