@@ -1,0 +1,40 @@
+"""Checks the arithmetic of the race's table."""
+
+from __future__ import annotations
+
+from tests.benchmarks.race.report import table
+from tests.benchmarks.results import Result
+
+
+def policy(seconds: float, mean: float) -> Result:
+    return {"seconds": seconds, "evaluation": [mean - 3, mean + 3]}  # The standard error is 3.
+
+
+def run(game: str, contestant: str, mean: float, seed: int = 1, **more: object) -> Result:
+    facts = {"kind": "run", "game": game, "contestant": contestant, "seed": seed, "limit_s": 900.0, "env_steps": 1000}
+    return facts | policy(906.0, mean) | more
+
+
+def test_zpala_must_reach_the_best_peer_twice_in_a_row_and_the_peer_must_beat_random_play() -> None:
+    snapshots = [policy(30.0, 50.0), policy(60.0, 19.0), policy(120.0, 20.0), policy(180.0, 25.0), policy(300.0, 9.0)]
+    # The standard error of a peer's lead over random play is 5, so a lead of 11 is clear, and one of 9 is not.
+    results = [
+        {"kind": "random", "game": "A", "evaluation": [5.0, 13.0]},
+        run("A", "sb3-ppo", 12.0),
+        run("A", "rllib", 20.0),
+        run("A", "zpala", 90.0, snapshots=snapshots),
+        run("A", "zpala", 19.0, seed=2, snapshots=snapshots[:1]),
+        {"kind": "random", "game": "B", "evaluation": [7.0, 15.0]},
+        run("B", "rllib", 20.0),
+        run("B", "zpala", 90.0, snapshots=snapshots),
+    ]
+    assert table(results).splitlines()[2:] == [
+        "| A | zpala, seed 1 | 1,000 | 90 ± 3 | 2.0 | 7.5 |",
+        "| A | zpala, seed 2 | 1,000 | 19 ± 3 | not reached |  |",
+        "| A | stable-baselines3 PPO | 1,000 | 12 ± 3 |  |  |",
+        "| A | RLlib APPO | 1,000 | 20 ± 3 |  |  |",
+        "| A | random play |  | 9 ± 4 |  |  |",
+        "| B | zpala, seed 1 | 1,000 | 90 ± 3 | no peer is clearly above random play |  |",
+        "| B | RLlib APPO | 1,000 | 20 ± 3 |  |  |",
+        "| B | random play |  | 11 ± 4 |  |  |",
+    ]
