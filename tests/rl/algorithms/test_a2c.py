@@ -122,15 +122,15 @@ class Constant:
         agent.flat.load(tensors)
 
 
-@pytest.mark.parametrize(("progress", "target"), [(0.0, 0.9), (0.5, 0.5)])
-def test_the_entropy_is_steered_towards_its_target_from_both_sides(progress: float, target: float) -> None:
-    """The legal actions have the probabilities 3/4 and 1/4, which is 81 % of their maximal entropy.
+@pytest.mark.parametrize(("limit", "factor"), [(0.8, 0.0), (0.9, (0.9 - 0.811278) / 0.15), (1.0, 1.0)])
+def test_the_entropy_bonus_fades_out_below_its_limit(limit: float, factor: float) -> None:
+    """The legal actions have the probabilities 3/4 and 1/4, which is 81.1278 % of their maximal entropy.
 
     All advantages are 0, so only the entropy has a gradient.
     """
     masked = spec(num_actions=3).with_masks()
     assert masked.masked is not None
-    agent = agent_of(A2C, A2CSettings(entropy_coefficient=0.1, target_entropy_share=(0.9, 0.1)), masked)
+    agent = agent_of(A2C, A2CSettings(entropy_coefficient=0.1, entropy_bonus_below=limit), masked)
     Constant(agent, 0.0)
     bias = agent.flat.named_parameters()["policy.bias"]
     bias.copy_(torch.tensor([math.log(3.0), 0.0, 5.0]))
@@ -140,20 +140,20 @@ def test_the_entropy_is_steered_towards_its_target_from_both_sides(progress: flo
     masks[...] = [[1, 1, 0], [1, 1, 1]]
     rollout.valid.copy_(torch.tensor([[True, False]]))
     rollout.terminated.fill_(True)
-    act_everywhere(agent, rollout, progress)
-    agent.update(rollout, 0.0, progress)
+    act_everywhere(agent, rollout)
+    agent.update(rollout, 0.0, 0.0)
 
     entropy = 0.75 * math.log(4 / 3) + 0.25 * math.log(4)
-    weight = 0.1 * 4 * (target - entropy / math.log(2))
-    expected = [weight * p * (math.log(p) + entropy) for p in (0.75, 0.25)]
-    gradient = agent.flat.gradients[agent.flat.span(agent.network.policy)]
-    assert gradient[gradient != 0].tolist() == pytest.approx(expected, rel=1e-4)
+    expected = [0.1 * factor * p * (math.log(p) + entropy) for p in (0.75, 0.25)]
+    (entry,) = (entry for entry in agent.flat.entries if entry.name == "policy.bias")
+    gradient = agent.flat.gradients.narrow(0, entry.offset, entry.size)
+    assert gradient.tolist() == pytest.approx([*expected, 0.0], rel=1e-4)
 
 
-def test_a_target_for_the_entropy_leaves_continuous_actions_alone() -> None:
+def test_the_limit_of_the_entropy_bonus_leaves_continuous_actions_alone() -> None:
     parameters = []
-    for target in (0.0, 0.5):
-        agent, environments = agent_for(A2C, A2CSettings(target_entropy_share=target), "Aim")
+    for limit in (None, 0.1):
+        agent, environments = agent_for(A2C, A2CSettings(entropy_bonus_below=limit), "Aim")
         train(agent, environments, 2, 1e-2)
         environments.close()
         parameters.append(agent.flat.parameters)

@@ -21,7 +21,10 @@ ENTROPY_WINDOW = 0.2  # The entropy is averaged over this last share of the env_
 UNIFORM_SHARE = 0.95
 
 REWARD_ADVICE = "Check the reward, reward steps towards the goal, or start some episodes nearer to it"
-ENTROPY_ADVICE = "lower algorithm.entropy_coefficient, or make the rewards larger and more frequent"
+ENTROPY_ADVICE = (
+    "lower algorithm.entropy_coefficient, or make the rewards larger and more frequent. With a2c, first try "
+    "--set algorithm.entropy_bonus_below=0.8"
+)
 
 _log = logging.getLogger(__name__)
 

@@ -18,9 +18,9 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from zpala.rl.learning.algorithm import Context, Statistics
+from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.learning.executor import Fixed
-from zpala.rl.learning.hyperparameters import OptimizerName, ScalingRule, Schedule, Weight, value_at
+from zpala.rl.learning.hyperparameters import OptimizerName, ScalingRule, Schedule
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
 from zpala.rl.learning.policy_gradient_base import (
     PolicyGradient,
@@ -32,8 +32,8 @@ from zpala.rl.learning.returns import ReturnInputs, discounts, lambda_returns, m
 from zpala.rl.models.distributions import LogProbsAndEntropy
 from zpala.rl.rollout import Rollout
 
-# If the entropy is this share of its maximum below the target, its weight is the whole ``entropy_coefficient``.
-ENTROPY_GAP = 0.25
+# The entropy bonus fades out over this share of the maximal entropy, just below ``entropy_bonus_below``.
+FADE_WIDTH = 0.15
 
 
 class A2CSettings(PolicyGradientSettings):
@@ -48,10 +48,12 @@ class A2CSettings(PolicyGradientSettings):
     optimizer: OptimizerName = "rmsprop"
     lr: Schedule = (7e-4, 0.0)
     scale_with_nodes: ScalingRule = True  # type: ignore[assignment]  # PPO shares the base, but not this rule.
-    target_entropy_share: Weight = Field(
-        0.0,
-        description="Steer the entropy of discrete actions towards this share of its maximum; accepts a schedule, like "
-        "lr. The entropy's weight is then entropy_coefficient x 4 x (target - current share). 0: no target.",
+    entropy_bonus_below: float | None = Field(
+        None,
+        gt=0,
+        le=1,
+        description="Give the entropy bonus only while the entropy is below this share of its maximum, so that small "
+        "advantages can move the policy. It fades out over the last 0.15. Continuous actions ignore it.",
     )
 
 
@@ -72,15 +74,6 @@ class A2C(PolicyGradient):
     STATISTICS: ClassVar[tuple[str, ...]] = ("policy_loss", "value_loss", "entropy", "explained_variance", "grad_norm")
     Settings = A2CSettings
     settings: A2CSettings
-
-    def __init__(self, context: Context) -> None:
-        super().__init__(context)
-        self._target_entropy_share = torch.zeros((), dtype=torch.float32, device=self.device)
-
-    def begin(self, rollout: Rollout, progress: float) -> None:
-        """Draws a rollout's noise, and evaluates the schedules of the entropy."""
-        super().begin(rollout, progress)
-        self._target_entropy_share.fill_(value_at(self.settings.target_entropy_share, progress))
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         """Makes one optimiser step from the whole rollout, unless it has no valid step."""
@@ -110,8 +103,8 @@ class A2C(PolicyGradient):
         ).flatten()
         valid = batch.valid.flatten()
         entropy_coefficient = self._entropy_coefficient
-        if settings.target_entropy_share and (maxima := self.policy.max_entropies(outputs)) is not None:
-            factor = entropy_steering(evaluated.entropies.detach(), maxima, valid, self._target_entropy_share)
+        if settings.entropy_bonus_below and (maxima := self.policy.max_entropies(outputs)) is not None:
+            factor = entropy_bonus_factor(evaluated.entropies.detach(), maxima, valid, settings.entropy_bonus_below)
             entropy_coefficient = entropy_coefficient * factor
         loss = a2c_loss(evaluated, values, returns, valid, settings, entropy_coefficient)
         total = self._with_penalty(loss.total, outputs, returns - values.detach(), valid)
@@ -120,18 +113,18 @@ class A2C(PolicyGradient):
         return backward_and_clip(self.flat, total, self.max_grad_norm, statistics)
 
 
-def entropy_steering(entropies: Tensor, max_entropies: Tensor, valid: Tensor, target_share: Tensor) -> Tensor:
-    """Returns the factor of the entropy coefficient that steers a rollout's mean entropy, as a f32 scalar.
+def entropy_bonus_factor(entropies: Tensor, max_entropies: Tensor, valid: Tensor, limit: float) -> Tensor:
+    """Returns the f32 scalar that fades the entropy bonus out as a rollout's entropy rises to the share ``limit``.
 
-        factor = (target_share - mean(entropies) / mean(max_entropies)) / ENTROPY_GAP
+        factor = clip((limit - mean(entropies) / mean(max_entropies)) / FADE_WIDTH, 0, 1)
 
-    A constant coefficient keeps the policy almost uniform if a game's advantages are small, and lets it collapse if
-    they are large. This factor is negative above the target, and grows below it. It has no state, so all nodes follow
-    the same rule. The means are over the valid steps, and the tensors except for the target have the shape [B].
+    With a constant coefficient c, the best policy is proportional to exp(advantage / c). So it stays almost uniform if
+    a game's advantages are small, while a smaller c lets it collapse in other games. This factor has no state that
+    nodes would have to share. The tensors have the shape [B], and the means are over the valid steps.
     """
     weights = mean_weights(valid)
     share = torch.dot(entropies, weights) / torch.dot(max_entropies, weights).clamp(min=1e-8)
-    return (target_share - share) / ENTROPY_GAP
+    return ((limit - share) / FADE_WIDTH).clamp(0.0, 1.0)
 
 
 class A2CLoss(NamedTuple):
