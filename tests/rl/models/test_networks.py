@@ -123,6 +123,11 @@ def test_auto_takes_the_network_that_fits() -> None:
 # By hand: weights and biases of each layer, for images of 4 x 84 x 84, without the heads.
 NATURE = (4 * 64 + 1) * 32 + (32 * 16 + 1) * 64 + (64 * 9 + 1) * 64 + (64 * 7 * 7 + 1) * 512  # 84 -> 20 -> 9 -> 7
 NIPS = (4 * 64 + 1) * 16 + (16 * 16 + 1) * 32 + (32 * 9 * 9 + 1) * 256  # 84 -> 20 -> 9
+SMALL_CNN = (
+    (4 * 64 + 1) * 16 + (16 * 16 + 1) * 32  # 84 -> 20 -> 9
+    + 2 * (32 * 9 + 1) * 32  # the residual block
+    + (32 * 9 + 1) * 32 + (32 * 4 * 4 + 1) * 256  # 9 -> 4
+)  # fmt: skip
 IMPALA = (
     (4 * 9 + 1) * 16 + 4 * (16 * 9 + 1) * 16  # 84 -> 42
     + (16 * 9 + 1) * 32 + 4 * (32 * 9 + 1) * 32  # 42 -> 21
@@ -139,6 +144,7 @@ TWO_TANH = (4 + 1) * 64 + (64 + 1) * 64
         (IMAGES, "nature_cnn", True, 2 * NATURE + 7 * 513),
         (IMAGES, "nips_cnn", False, NIPS + 7 * 257),
         (IMAGES, "nips_cnn", True, 2 * NIPS + 7 * 257),
+        (IMAGES, "small_cnn", False, SMALL_CNN + 7 * 257),
         (IMAGES, "impala_resnet", False, IMPALA + 7 * 257),
         (IMAGES, "impala_resnet", True, 2 * IMPALA + 7 * 257),
         (VECTORS, "mlp", False, TWO_TANH + 3 * 65),
@@ -339,7 +345,7 @@ def test_the_small_cnn_sees_every_row_and_column(height: int, width: int) -> Non
 
 def test_the_small_cnn_does_not_pad_the_frames_of_atari() -> None:
     layers = [layer for layer in named("small_cnn", IMAGES).modules() if isinstance(layer, nn.Conv2d)]
-    assert [layer.padding for layer in layers] == [(0, 0)] * 3
+    assert [layer.padding for layer in layers if layer.stride != (1, 1)] == [(0, 0)] * 3
 
 
 @pytest.mark.slow

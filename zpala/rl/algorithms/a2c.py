@@ -7,6 +7,7 @@ One update:
 3. Make one optimiser step on ``a2c_loss`` over the whole rollout.
 
 Sources: Mnih et al. 2016 (arXiv 1602.01783), and PAAC of Clemente et al. 2017 (arXiv 1705.04862).
+The rising discount follows Francois-Lavet et al. 2015 (arXiv 1512.02011).
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from zpala.rl.learning.algorithm import Statistics
+from zpala.rl.learning.algorithm import Context, Statistics
 from zpala.rl.learning.executor import Fixed
-from zpala.rl.learning.hyperparameters import OptimizerName, ScalingRule, Schedule
+from zpala.rl.learning.hyperparameters import OptimizerName, ScalingRule, Schedule, value_at
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
 from zpala.rl.learning.policy_gradient_base import (
     PolicyGradient,
@@ -55,6 +56,13 @@ class A2CSettings(PolicyGradientSettings):
         description="Give the entropy bonus only while the entropy is below this share of its maximum, so that small "
         "advantages can move the policy. It fades out over the last 0.15. Continuous actions ignore it.",
     )
+    initial_gamma: float = Field(
+        1.0,
+        gt=0,
+        le=1,
+        description="If this is below gamma, the discount rises linearly from it to gamma over the run. "
+        "A short horizon makes the early advantages less noisy.",
+    )
 
 
 class A2C(PolicyGradient):
@@ -75,10 +83,17 @@ class A2C(PolicyGradient):
     Settings = A2CSettings
     settings: A2CSettings
 
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        # A CUDA graph or a compiled step would keep the first value of a float.
+        self._gamma = torch.zeros((), dtype=torch.float32, device=self.device)
+
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         """Makes one optimiser step from the whole rollout, unless it has no valid step."""
         if not rollout.valid.any():
             return Statistics(True, {})
+        gamma = self.settings.gamma
+        self._gamma.fill_(value_at((min(self.settings.initial_gamma, gamma), gamma), progress))
         batch = self._batch(rollout)
         results = self.executor.learn(self._gradient, batch, self._fixed(rollout)).tolist()
         finite = apply_step(results, self.flat, self.optimizer, learning_rate)
@@ -95,7 +110,7 @@ class A2C(PolicyGradient):
         evaluated = self.policy.evaluate(outputs, batch.actions.flatten(0, 1))
         returns = lambda_returns(
             batch.rewards,
-            discounts(batch.terminated, batch.truncated, settings.gamma),
+            discounts(batch.terminated, batch.truncated, self._gamma),
             values.detach().view_as(batch.rewards),
             batch.final_values,
             batch.bootstrap_values,

@@ -97,10 +97,24 @@ class ImageTrunk(Trunk):
         return f"{'-'.join(map(str, self._channels))}-{self.hidden.in_features}-{self.size} relu"
 
 
+class ResidualBlock(nn.Module):
+    """A residual block: x + f(x), where f is ReLU, convolution, ReLU, convolution."""
+
+    def __init__(self, channels: int) -> None:
+        super().__init__()
+        self.convolution1 = _convolution(channels, channels, 3, 1, padding=1)
+        self.convolution2 = _convolution(channels, channels, 3, 1, padding=1)
+
+    def forward(self, x: Tensor) -> Tensor:
+        y: Tensor = self.convolution2(functional.relu(self.convolution1(functional.relu(x))))
+        return x + y
+
+
 class ConvTrunk(ImageTrunk):
     """A trunk of convolutions and one linear layer, all with ReLU."""
 
     CONVOLUTIONS: ClassVar[tuple[tuple[int, int, int], ...]]  # (channels, kernel size, stride)
+    BLOCK_AFTER: ClassVar[tuple[int, int, int] | None] = None  # the convolution that a ``ResidualBlock`` follows
     UNITS: ClassVar[int]  # the width of the linear layer
     SIDE_MIN: ClassVar[int]  # the shortest side of an image, in pixels, that gets these layers
     convolution1: CachedConv2d
@@ -111,18 +125,23 @@ class ConvTrunk(ImageTrunk):
         channels, height, width = observation_shape
         convolutions, self.size = self.layout(min(height, width))
         self._channels = [channels, *(layer[0] for layer in convolutions)]
-        self._convolutions: list[CachedConv2d] = []
+        self._layers: list[nn.Module] = []
         padding = self.padding(height, convolutions), self.padding(width, convolutions)
         height += 2 * padding[0]
         width += 2 * padding[1]
-        layers = zip(self._channels[:-1], convolutions, strict=True)
-        for inputs, (outputs, kernel_size, stride) in layers:
-            self._convolutions.append(_convolution(inputs, outputs, kernel_size, stride, padding))
+        for number, (outputs, kernel_size, stride) in enumerate(convolutions, start=1):
+            inputs = self._channels[number - 1]
+            self._append(f"convolution{number}", _convolution(inputs, outputs, kernel_size, stride, padding))
+            if (outputs, kernel_size, stride) == self.BLOCK_AFTER:
+                self._append("block", ResidualBlock(outputs))
             padding = (0, 0)
-            self.add_module(f"convolution{len(self._convolutions)}", self._convolutions[-1])
             height = (height - kernel_size) // stride + 1
             width = (width - kernel_size) // stride + 1
         self.hidden = CachedLinear(self._channels[-1] * height * width, self.size, dtype=torch.float32)
+
+    def _append(self, name: str, layer: nn.Module) -> None:
+        self.add_module(name, layer)
+        self._layers.append(layer)
 
     @classmethod
     def layout(cls, side: int) -> tuple[tuple[tuple[int, int, int], ...], int]:
@@ -146,9 +165,9 @@ class ConvTrunk(ImageTrunk):
 
     def _convolved(self, observation: Tensor) -> Tensor:
         x = self.scaled(observation)
-        for convolution in self._convolutions[:-1]:
-            x = functional.relu(convolution(x), inplace=True)
-        return functional.relu(self._convolutions[-1](x).flatten(1), inplace=True)
+        for layer in self._layers[:-1]:
+            x = functional.relu(layer(x), inplace=True)
+        return functional.relu(self._layers[-1](x).flatten(1), inplace=True)
 
 
 class NatureCNN(ConvTrunk):
@@ -178,13 +197,15 @@ class NipsCNN(ConvTrunk):
 
 
 class SmallCNN(ConvTrunk):
-    """Three narrow convolutions, and a linear layer with layer normalisation (Ba et al. 2016, arXiv 1607.06450).
+    """Narrow convolutions, and a linear layer with layer normalisation (Ba et al. 2016, arXiv 1607.06450).
 
-    It has a tenth of the parameters of ``NatureCNN``, so gossip exchanges and SOAP steps are cheap.
+    It has a tenth of the parameters of ``NatureCNN``, so gossip exchanges and SOAP steps are cheap. A residual block
+    follows the second of three strided convolutions, where an Atari frame has shrunk to 9 x 9.
     """
 
     name = "small_cnn"
     CONVOLUTIONS = ((16, 8, 4), (32, 4, 2), (32, 3, 2))
+    BLOCK_AFTER = CONVOLUTIONS[1]
     UNITS = 256
     VALUE_GAIN = 0.025  # Normalised features are large, and large initial values would swamp the first rewards.
     SIDE_MIN = 36
@@ -203,21 +224,13 @@ class SmallCNN(ConvTrunk):
         missing = (receptive_field - side) % total_stride
         return (missing + 1) // 2
 
+    def adjust_initial_weights(self) -> None:
+        for layer in self._layers:
+            if isinstance(layer, ResidualBlock):
+                layer.convolution2.weight *= 1 / 3  # The block starts near the identity.
+
     def forward(self, observation: Tensor) -> Tensor:
         return functional.relu(functional.layer_norm(self.hidden(self._convolved(observation)), (self.size,)))
-
-
-class ResidualBlock(nn.Module):
-    """A residual block: x + f(x), where f is ReLU, convolution, ReLU, convolution."""
-
-    def __init__(self, channels: int) -> None:
-        super().__init__()
-        self.convolution1 = _convolution(channels, channels, 3, 1, padding=1)
-        self.convolution2 = _convolution(channels, channels, 3, 1, padding=1)
-
-    def forward(self, x: Tensor) -> Tensor:
-        y: Tensor = self.convolution2(functional.relu(self.convolution1(functional.relu(x))))
-        return x + y
 
 
 class ResNetStage(nn.Module):
