@@ -48,7 +48,7 @@ from zpala.errors import RunDirectoryError, list_names
 from zpala.system.paths import flush_to_disk
 from zpala.version import exact_version
 
-FORMAT_VERSION = 5  # run.json, manifests and checkpoints carry this number.
+FORMAT_VERSION = 6  # run.json, manifests and checkpoints carry this number.
 # run.json records only these environment variables, because others may hold secrets.
 RECORDED_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS", "SLURM_JOB_ID", "SLURM_PROCID")
 RUNS = Path("runs")

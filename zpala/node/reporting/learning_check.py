@@ -22,8 +22,8 @@ UNIFORM_SHARE = 0.95
 
 REWARD_ADVICE = "Check the reward, reward steps towards the goal, or start some episodes nearer to it"
 ENTROPY_ADVICE = (
-    "lower algorithm.entropy_coefficient, or make the rewards larger and more frequent. With a2c, first try "
-    "--set algorithm.entropy_bonus_below=0.8"
+    "make the rewards larger and more frequent, or raise the budget. Unless the run has the preset pala, first "
+    "lower algorithm.entropy_coefficient"
 )
 
 _log = logging.getLogger(__name__)

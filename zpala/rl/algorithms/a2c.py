@@ -64,6 +64,10 @@ class A2CSettings(PolicyGradientSettings):
         "A short horizon makes the early advantages less noisy.",
     )
 
+    def gamma_at(self, progress: float) -> float:
+        """Returns the discount per env_step after the fraction ``progress`` of the run."""
+        return value_at((min(self.initial_gamma, self.gamma), self.gamma), progress)
+
 
 class A2C(PolicyGradient):
     """Advantage actor-critic, which makes one optimiser step per rollout.
@@ -86,14 +90,13 @@ class A2C(PolicyGradient):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         # A CUDA graph or a compiled step would keep the first value of a float.
-        self._gamma = torch.zeros((), dtype=torch.float32, device=self.device)
+        self._gamma = torch.tensor(self.settings.gamma, dtype=torch.float32, device=self.device)
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         """Makes one optimiser step from the whole rollout, unless it has no valid step."""
         if not rollout.valid.any():
             return Statistics(True, {})
-        gamma = self.settings.gamma
-        self._gamma.fill_(value_at((min(self.settings.initial_gamma, gamma), gamma), progress))
+        self._gamma.fill_(self.settings.gamma_at(progress))
         batch = self._batch(rollout)
         results = self.executor.learn(self._gradient, batch, self._fixed(rollout)).tolist()
         finite = apply_step(results, self.flat, self.optimizer, learning_rate)
