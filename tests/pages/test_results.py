@@ -33,6 +33,13 @@ def test_the_atari_3_scores() -> None:
     assert f"score of {ours:.0f} %, where PPO has {ppo:.0f} %" in RESULTS
 
 
+def test_the_returns_before_and_after_the_change_of_pala() -> None:
+    before, after = select(pages.data("pala-change"), game="Pong")
+    assert round(before["cpu_s"] / 60) == round(after["cpu_s"] / 60) == 12
+    returns = f"scores {statistics.mean(after['sampled']):.1f} against {statistics.mean(before['sampled']):.1f}"
+    assert returns in MANUAL["results/papers.md"]
+
+
 def test_the_gain_of_more_nodes() -> None:
     results = pages.data("scaling")
     seeds = [scaling.speed_ups(results, run) for run in scaling.longest_runs(results, name="Breakout-16")]

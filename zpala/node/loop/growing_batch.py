@@ -17,9 +17,9 @@ from __future__ import annotations
 
 import math
 
-# The highest factor of the learning rate with one exchange per update. In a model of 16 nodes on Breakout, 8 was
-# better than 4 with one exchange per update, and too high with half as many.
-FACTOR_AT_ONE_EXCHANGE = 8.0
+# The highest factor of the learning rate with one exchange per update. It gives pala the rate 0.012. In a model of 16
+# nodes on Breakout, that was better than 0.006 with one exchange per update, and too high with half as many.
+FACTOR_AT_ONE_EXCHANGE = 6.0
 
 
 def environments_per_node(num_envs: int, nodes: int) -> int:
