@@ -90,7 +90,7 @@ class A2C(PolicyGradient):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         # A CUDA graph or a compiled step would keep the first value of a float.
-        self._gamma = torch.tensor(self.settings.gamma, dtype=torch.float32, device=self.device)
+        self._gamma = torch.full((), self.settings.gamma, dtype=torch.float32, device=self.device)
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         """Makes one optimiser step from the whole rollout, unless it has no valid step."""
