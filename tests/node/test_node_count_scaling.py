@@ -70,7 +70,10 @@ def test_only_the_batch_of_pala_grows(preset: str) -> None:
     ("rule", "expected"),
     [
         (True, "= true, this node multiplies the learning rate by up to 4, and averages as often as gossip.max_share"),
-        ("growing_batch", "= growing_batch, this node multiplies the learning rate by up to 6, and aims at 1 exchange"),
+        (
+            "growing_batch",
+            "= growing_batch, this node multiplies the learning rate by up to 12, and aims at 1 exchange",
+        ),
     ],
 )
 def test_only_the_setting_chooses_the_rule_and_a_node_names_it(
@@ -94,13 +97,13 @@ def test_an_algorithm_with_several_steps_per_rollout_refuses_a_growing_batch(alg
     ("nodes", "environment_share", "exchanges", "expected"),
     [
         (1, 1.0, 0.0, 1.0),
-        (4, 1 / 2, 0.5, 4**0.75),
-        (16, 1 / 4, 4.0, 8.0),
-        (16, 1.0, 4.0, 8.0),  # Nodes with many cores keep all their environments.
-        (16, 1 / 4, 1.0, 6.0),
-        (16, 1 / 4, 1 / 4, 3.0),
+        (4, 1 / 2, 0.5, 4.0),
+        (16, 1 / 4, 4.0, 16.0),
+        (16, 1.0, 4.0, 16.0),  # Nodes with many cores keep all their environments.
+        (16, 1 / 4, 1.0, 12.0),
+        (16, 1 / 4, 1 / 4, 6.0),
         (16, 1 / 4, 0.0, 1.0),
-        (4, 1 / 4, 1.0, 2.0),  # Twelve of 16 nodes are missing.
+        (4, 1 / 4, 1.0, 4 * 0.5**0.5),  # Twelve of 16 nodes are missing.
         (1, 1 / 4, 0.0, 0.5),
     ],
 )
@@ -125,11 +128,12 @@ def test_too_few_exchanges_lower_the_learning_rate_with_one_warning(caplog: pyte
         return factor
 
     with caplog.at_level(logging.INFO, "zpala.node.loop.node_count_scaling"):
-        assert factor_with(updates_per_exchange=1) == pytest.approx(6.0)
+        assert factor_with(updates_per_exchange=1) == pytest.approx(12.0)
+        assert algorithm.optimizer.lr_multiplier == pytest.approx(12.0)
         assert algorithm.max_grad_norm == 16 * config.algorithm.max_grad_norm
         assert not caplog.records
-        assert factor_with(updates_per_exchange=4) == pytest.approx(3.0, rel=0.05)
-        assert factor_with(updates_per_exchange=1) == pytest.approx(6.0)
+        assert factor_with(updates_per_exchange=4) == pytest.approx(6.0, rel=0.05)
+        assert factor_with(updates_per_exchange=1) == pytest.approx(12.0)
     warning, recovery = caplog.records
     assert (warning.levelname, recovery.levelname) == ("WARNING", "INFO")
     assert "0.25 times per update instead of 1" in warning.message

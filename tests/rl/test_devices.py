@@ -97,12 +97,13 @@ def test_learning_on_a_gpu_equals_learning_on_the_cpu(name: str, cuda: Pretended
 
 
 @pytest.mark.slow
-def test_delayed_steps_on_a_gpu_reach_the_snapshot_as_on_the_cpu(cuda: PretendedCuda) -> None:
+def test_damped_and_delayed_steps_on_a_gpu_reach_the_snapshot_as_on_the_cpu(cuda: PretendedCuda) -> None:
     case = VARIANTS["a2c soap"]
 
     def snapshot_on(device: torch.device) -> torch.Tensor:
         agent = agent_of(case, device)
         agent.optimizer.delay_steps(True)
+        agent.optimizer.lr_multiplier = 4.0
         list(learn(agent, case[2], device, UPDATES))
         snapshot = torch.empty(agent.flat.numel)
         TrainingStateAdapter(TrainingState(agent)).copy_parameters(snapshot)

@@ -79,6 +79,25 @@ def test_soap_is_adam_in_the_eigenbasis_of_a_layers_inputs_and_a_copy_of_its_sta
     torch.testing.assert_close(torch.cat([weight @ inputs, bias[:, None]], 1), expected.detach(), atol=2e-3, rtol=0)
 
 
+def test_soap_gives_strong_directions_less_of_the_multiplier_but_at_least_the_rate_of_one_node() -> None:
+    """The gradient is constant and diagonal, so each input is a direction, and Adam's step equals its learning rate."""
+    squares = torch.tensor([75.0, 20.0, 4.0, 1.0])  # A quarter of their mean is 6.25.
+
+    def step_with(multiplier: float) -> torch.Tensor:
+        flat = FlatParameters(torch.nn.Linear(4, 4, bias=False))
+        flat.parameters.zero_()
+        optimizer = optimizer_of(flat, "soap", optimizer_epsilon=1e-8)
+        optimizer.lr_multiplier = multiplier
+        (gradient,) = flat.views(flat.gradients).values()
+        gradient.copy_(squares.sqrt().diag())
+        optimizer.step(flat.parameters, flat.gradients, multiplier)
+        (weight,) = flat.named_parameters().values()
+        return weight.diagonal()
+
+    expected = torch.tensor([1.0, 3.0 * (6.25 / 20.0) ** 0.5, 3.0, 3.0])
+    torch.testing.assert_close(step_with(3.0) / step_with(1.0), expected)
+
+
 def test_clipping() -> None:
     vector = torch.tensor([3.0, 4.0])
     assert clip_gradient_norm(vector, 10.0).item() == 5.0

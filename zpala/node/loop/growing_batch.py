@@ -1,8 +1,8 @@
 """The scaling rule for a run whose batch grows with the square root of its number of nodes N.
 
-Each node steps 1 / sqrt(N) of ``num_envs``, and multiplies the learning rate by N^0.75. A factor of sqrt(N) makes up
-for the nodes' independent steps, which partly cancel out in the average. The rest is the square root of the batch's
-growth.
+Each node steps 1 / sqrt(N) of ``num_envs``, and multiplies the learning rate by N. Averaging divides a node's step by
+N, so the nodes' steps then add up. SOAP gives the full factor only to a layer's weak directions, because long steps
+along the strong ones would mostly add noise (``Optimizer.lr_multiplier``).
 
 Longer steps also drive the nodes apart, and learning collapses if their models differ too much. Their distance is about
 proportional to the learning rate, divided by the square root of the exchanges per update. So the exchanges that a node
@@ -17,9 +17,9 @@ from __future__ import annotations
 
 import math
 
-# The highest factor of the learning rate with one exchange per update. It gives pala the rate 0.012. In a model of 16
-# nodes on Breakout, that was better than 0.006 with one exchange per update, and too high with half as many.
-FACTOR_AT_ONE_EXCHANGE = 6.0
+# The highest factor of the learning rate with one exchange per update. With 16 nodes of pala on Breakout, it was
+# better than 8. Higher ones were not tried.
+FACTOR_AT_ONE_EXCHANGE = 12.0
 
 
 def environments_per_node(num_envs: int, nodes: int) -> int:
@@ -32,6 +32,6 @@ def learning_rate_factor(nodes: int, environment_share: float, exchanges: float)
     ``nodes`` counts the live nodes, and this node steps the fraction ``environment_share`` of ``num_envs``. The result
     is below 1 if the live nodes together have far fewer environments than ``num_envs``.
     """
-    batch_growth = min(nodes * environment_share, math.sqrt(nodes))
+    batch_share = min(math.sqrt(nodes) * environment_share, 1.0)  # of the batch that the rule gives these nodes
     limit = max(1.0, FACTOR_AT_ONE_EXCHANGE * math.sqrt(exchanges))
-    return min(math.sqrt(nodes * batch_growth), limit)
+    return min(nodes * math.sqrt(batch_share), limit)

@@ -107,7 +107,8 @@ class GrowingBatchScaling:
         self._algorithm.optimizer.delay_steps(nodes > 1)
         self._recent_exchanges += EXCHANGE_SMOOTHING * (len(link.applied) - self._recent_exchanges)
         self._exchanges += len(link.applied)
-        return self._factor(self._recent_exchanges)
+        factor = self._algorithm.optimizer.lr_multiplier = self._factor(self._recent_exchanges)
+        return factor
 
     def end(self) -> None:
         self._updates += 1

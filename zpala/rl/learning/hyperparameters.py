@@ -148,7 +148,7 @@ ScalingRule = Annotated[
     bool | Literal["growing_batch"],
     Field(
         description="How N nodes share the run. true: lr grows by a measured factor of at most sqrt(N). growing_batch: "
-        "they divide sqrt(N) times num_envs, and lr grows by up to N^0.75. false: each keeps num_envs and lr."
+        "they divide sqrt(N) times num_envs, and lr grows by up to N. false: each keeps num_envs and lr."
     ),
 ]
 

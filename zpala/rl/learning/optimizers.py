@@ -39,6 +39,7 @@ class Optimizer(ABC):
         state: The optimiser's float32 vectors by name, such as the moments of Adam.
         max_grad_norm: The L2 norm to which ``step`` clips the gradients. ``Algorithm`` sets it from the settings.
         delayed_step: f32[numel], the last step if the parameters don't contain it yet, or None; see ``delay_steps``.
+        lr_multiplier: The factor by which the node has raised the learning rate for a growing batch. Only SOAP uses it.
         hooks: Functions that are called after every step. The node adds one, which serves peers and handles signals.
 
     Example:
@@ -55,6 +56,7 @@ class Optimizer(ABC):
         self.state: dict[str, Tensor] = {}
         self.max_grad_norm: float | Tensor | None = None
         self.delayed_step: Tensor | None = None
+        self.lr_multiplier = 1.0
         self.hooks: list[Callable[[], None]] = []
         self._epsilon = settings.optimizer_epsilon
         self._flat = flat
@@ -226,6 +228,9 @@ class Soap(Adam):
     of G'G. So a weak pattern in the inputs, such as the ball in Pong, is learned as fast as a strong one. Biases, the
     stacked layers of twin critics, and layers with more than ``INPUTS_MAX`` inputs, get plain Adam.
 
+    Equally long steps along a few strong directions cause most of the noise in a layer's outputs. So these directions
+    get less of an ``lr_multiplier`` above 1; see ``_damping``. The paper has no such damping.
+
     Library implementations of SOAP rotate both sides, which costs several times as much. They also create their state
     lazily, in the first step. A node needs the state in flat vectors before then, to load a peer's state.
     """
@@ -236,6 +241,7 @@ class Soap(Adam):
     COVARIANCE_PERIOD = 4  # in optimiser steps, like the next two constants
     BASIS_PERIOD = 40
     WARM_UP = 50  # The learning rate warms up, because the first bases are estimated from few gradients.
+    DAMPED_ABOVE = 0.25  # A direction is strong if its second moment exceeds this share of the mean of its layer.
 
     def __init__(self, settings: AlgorithmSettings, flat: FlatParameters) -> None:
         super().__init__(settings, flat)
@@ -268,9 +274,21 @@ class Soap(Adam):
         changes = self._changes[part].zero_()
         super()._update(changes, rotated, part, number, lr * min(1.0, number / self.WARM_UP))
         for matrix in matrices:
-            matrix.of(parameters, part.start).addmm_(matrix.of(changes, part.start), matrix.basis.T)
+            change = matrix.of(changes, part.start)
+            if self.lr_multiplier > 1.0:
+                change.mul_(self._damping(matrix))
+            matrix.of(parameters, part.start).addmm_(change, matrix.basis.T)
         for span in plain_spans:
             parameters[span].add_(changes[span])
+
+    def _damping(self, matrix: _Matrix) -> Tensor:
+        """Returns the factors f32[inputs] with which steps along all strong directions change the outputs equally.
+
+        A direction's second moment is about proportional to the mean square of the inputs along it. No factor is below
+        1 / ``lr_multiplier``, so that no direction learns more slowly than with one node.
+        """
+        strengths = matrix.of(self.state["second_moment"]).mean(0).add_(1e-30)
+        return (self.DAMPED_ABOVE * strengths.mean() / strengths).sqrt_().clamp_(1.0 / self.lr_multiplier, 1.0)
 
     @staticmethod
     def _spans_between(matrices: Sequence[_Matrix], part: slice) -> Iterator[slice]:
