@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.processes import Processes
+from tests.end_to_end.processes import Processes, log_of
 from tests.environments.pools import started
 from tests.pages.markdown import MANUAL, block_commands, blocks
 
@@ -112,7 +112,7 @@ def test_several_machines_and_the_scripts(processes: Processes, tmp_path: Path) 
     assert processes(*shlex.split(token)[1:], XDG_CONFIG_HOME=configuration).end() == 0
     first = processes(*shlex.split(node)[1:], "--num-envs", 2, "--total-env-steps", 1000, XDG_CONFIG_HOME=configuration)
     assert first.end() == 0, first.text
-    assert "with the token in" in first.text
+    assert "with the token in" in log_of(tmp_path / "runs/latest/nodes/n0")
     assert plot.startswith("zpala plot runs/latest")  # No game of Pong ends within this budget.
     processes.hosts(2)
     options = ["--total-env-steps", "2000", "--eval-every", "1200"]
