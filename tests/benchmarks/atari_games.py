@@ -6,7 +6,7 @@
     python -m tests.benchmarks.atari_games tables     # trains nothing
 
 Each run is one ``zpala launch``, with one thread per node. Its last model then plays new episodes, once with sampled
-and once with greedy actions. atari_games.csv has the published returns and their sources.
+and once with greedy actions. examples/docs/results/atari-published.jsonl has the published returns and sources.
 
 Each result is appended to the data file at once, and those that it has are not repeated, whatever their commit. After
 Ctrl-C or a crash, repeat the command to resume. To use several cores, start the same command several times.
@@ -15,14 +15,12 @@ Ctrl-C or a crash, repeat the command to resume. To use several cores, start the
 from __future__ import annotations
 
 import argparse
-import csv
 import fcntl
 import math
 import random
 import re
 import shlex
 import statistics
-from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -31,15 +29,18 @@ from pathlib import Path
 
 from tests.benchmarks import papers
 from tests.benchmarks.nodes import learning_curve
-from tests.benchmarks.results import Result, append_result, markdown_table, number, read_results, select
+from tests.benchmarks.results import RESULTS, Result, append_result, markdown_table, number, read_results, select
+from tests.benchmarks.same_run import COLOURS
 from zpala.environments.settings import EnvironmentConfig
 from zpala.results.atari_scores import game_name, summarise
 from zpala.system.global_state import torch_threads
 
 CURVE_POINTS = 50
-PLAYS = ("sampled", "greedy")
-PPO = "PPO (SLM Lab)"
+OURS = {"sampled": "zpala", "greedy": "zpala, greedy actions"}
+PLAYS = tuple(OURS)
 DRAW_SEED = 0
+
+Returns = Mapping[str, float]  # by game
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,18 +50,15 @@ class Experiment:
     seeds: Sequence[int]
 
 
-def published_returns(env_steps: int) -> dict[str, dict[str, float]]:
-    """Returns the published returns after ``env_steps``, by method and game."""
-    returns: dict[str, dict[str, float]] = defaultdict(dict)
-    for row in csv.DictReader(Path(__file__).with_suffix(".csv").read_text(encoding="utf-8").splitlines()):
-        if int(row["env_steps"]) == env_steps:
-            returns[row["method"]][row["game"]] = float(row["return"])
-    return dict(returns)
+def published_returns(env_steps: int) -> dict[str, Returns]:
+    """Returns the published returns after ``env_steps``, by learner."""
+    rows = select(read_results(RESULTS / "atari-published.jsonl"), env_steps=env_steps)
+    return {row["learner"]: row["returns"] for row in rows}
 
 
 ATARI_3 = Experiment(("BattleZone", "NameThisGame", "Phoenix"), 2_500_000, (2001, 2002))
-# The draw is among the 13 games that have PPO's return after 1 million env_steps in atari_games.csv.
-FURTHER_GAMES = sorted(random.Random(DRAW_SEED).sample(sorted(published_returns(1_000_000)[PPO]), 6))
+# The draw is among the 13 games that have PPO's return after 1 million env_steps.
+FURTHER_GAMES = sorted(random.Random(DRAW_SEED).sample(sorted(published_returns(1_000_000)["PPO"]), 6))
 FURTHER = Experiment(FURTHER_GAMES, 1_000_000, (2001,))
 EXPERIMENTS = {"atari3": ATARI_3, "further": FURTHER, "other": Experiment((), 1_000_000, (2001,))}
 
@@ -153,34 +151,59 @@ def with_error(returns: Sequence[float]) -> str:
     return f"{number(statistics.fmean(returns))} ± {number(statistics.stdev(returns) / math.sqrt(len(returns)))}"
 
 
-def atari_3_row(learner: str, returns: Mapping[str, float]) -> list[str]:
+def atari_3_percent(returns: Returns) -> float:
     by_rom = {game_name(EnvironmentConfig(id=env_id(game))): value for game, value in returns.items()}
-    score = summarise(by_rom).get("Atari-3")
-    cells = [number(returns[game]) if game in returns else "" for game in ATARI_3.games]
-    return [learner, *cells, "" if score is None else f"{100 * score:.0f} %"]
+    return 100 * summarise(by_rom)["Atari-3"]
+
+
+def atari_3_learners(results: Sequence[Result]) -> dict[str, Returns]:
+    """Returns the published learners and zpala, the best first. Only the seeds that have all three games count."""
+    runs = runs_by_game(results, ATARI_3)
+    seeds = set.intersection(*({run["seed"] for run in of_game} for of_game in runs.values()))
+    learners = published_returns(ATARI_3.env_steps)
+    if seeds:
+        complete = {game: [run for run in runs[game] if run["seed"] in seeds] for game in runs}
+        learners |= {OURS[play]: {game: mean_return(complete[game], play) for game in runs} for play in PLAYS}
+    return {name: learners[name] for name in sorted(learners, key=lambda name: -atari_3_percent(learners[name]))}
 
 
 def atari_3_table(results: Sequence[Result]) -> str:
-    """Compares each game's mean over the seeds with the published learners. A game that lacks a seed stays empty."""
-    runs = runs_by_game(results, ATARI_3)
-    complete = [game for game in runs if {run["seed"] for run in runs[game]} == set(ATARI_3.seeds)]
-    learners = {f"`pala`, {play} actions": {game: mean_return(runs[game], play) for game in complete} for play in PLAYS}
-    learners |= published_returns(ATARI_3.env_steps)
-    rows = [atari_3_row(learner, returns) for learner, returns in learners.items()]
-    return markdown_table(["after 2.5 million env_steps", *ATARI_3.games, "Atari-3"], rows)
+    rows = [
+        [name, *(number(returns[game]) for game in ATARI_3.games), f"{atari_3_percent(returns):.0f} %"]
+        for name, returns in atari_3_learners(results).items()
+    ]
+    return markdown_table(["learner", *ATARI_3.games, "Atari-3"], rows)
+
+
+def draw_atari_3(results: Sequence[Result], picture: Path) -> None:
+    """Draws a bar for each published learner, and one for zpala with sampled actions."""
+    from matplotlib.figure import Figure
+
+    scores = {name: atari_3_percent(returns) for name, returns in atari_3_learners(results).items()}
+    del scores[OURS["greedy"]]
+    figure = Figure(figsize=(7.0, 2.9), dpi=110, layout="constrained")
+    axes = figure.subplots()
+    colours = [COLOURS[0] if name == OURS["sampled"] else "0.7" for name in scores]
+    bars = axes.barh(list(scores), list(scores.values()), color=colours, height=0.65)
+    axes.bar_label(bars, fmt="{:.0f} %", padding=3)
+    axes.invert_yaxis()
+    axes.margins(x=0.1)
+    axes.set(xlabel="Atari-3 after 2.5 million env_steps, % of human play\nGrey bars are published results.")
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.savefig(picture, metadata={"Software": None})
 
 
 def further_table(results: Sequence[Result]) -> str:
     """Compares sampled actions with PPO's training return on each of the drawn games, even if it has no run yet."""
     rows = []
     for game, runs in runs_by_game(results, FURTHER).items():
-        published = published_returns(FURTHER.env_steps)[PPO][game]
+        published = published_returns(FURTHER.env_steps)["PPO"][game]
         if not runs:
             rows.append([game, "", "", number(published), ""])
             continue
-        winner = "`pala`" if mean_return(runs, "sampled") > published else "PPO"
+        winner = "zpala" if mean_return(runs, "sampled") > published else "PPO"
         rows.append([game, *(number(mean_return(runs, play)) for play in PLAYS), number(published), winner])
-    headings = ["after 1 million env_steps", "`pala`, sampled actions", "greedy actions", PPO]
+    headings = ["after 1 million env_steps", "zpala, sampled actions", "greedy actions", "PPO"]
     return markdown_table([*headings, "higher with sampled actions"], rows)
 
 
@@ -201,15 +224,6 @@ def runs_table(results: Sequence[Result]) -> str:
     ]
     headings = ["game", "changed settings", "nodes", "seed", "env_steps", "sampled actions", "greedy actions"]
     return markdown_table([*headings, "minutes", "CPU minutes", "CPU ms per env_step"], rows)
-
-
-def tables(results: Sequence[Result]) -> dict[str, str]:
-    """Returns all tables, by the names that a results page gives them."""
-    return {
-        "atari-3": atari_3_table(results),
-        "further-games": further_table(results),
-        "atari-runs": runs_table(results),
-    }
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -234,7 +248,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         pairs = product(options.seeds or experiment.seeds, games)
         keys = [run_key(game, budget, seed, options.nodes, options.set) for seed, game in pairs]
         measure(keys, options.data, options.runs, options.episodes)
-    print(*tables(read_results(options.data)).values(), sep="\n\n")
+    results = read_results(options.data)
+    print(atari_3_table(results), further_table(results), runs_table(results), sep="\n\n")
 
 
 if __name__ == "__main__":

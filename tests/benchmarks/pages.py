@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.benchmarks import (
     allreduce,
-    atari_3,
+    atari_games,
     atari_speed,
     bad_nodes,
     default_plan,
@@ -28,10 +28,6 @@ def data(name: str) -> list[Result]:
     return read_results(RESULTS / f"{name}.jsonl")
 
 
-def atari_3_learners() -> dict[str, atari_3.Returns]:
-    return atari_3.learners(data("atari-scores"), data("atari-published"))
-
-
 def tables() -> dict[str, dict[str, str]]:
     """Returns the tables of each page, by the name in the comment above them."""
     # A name with a hyphen is a variant of its task, such as one with another algorithm.
@@ -40,7 +36,7 @@ def tables() -> dict[str, dict[str, str]]:
         "papers.md": {
             "atari": papers.published_table(data("papers")),
             "games": papers.games_table(data("papers")),
-            "sticky": atari_3.table(atari_3_learners()),
+            "atari-3": atari_games.atari_3_table(data("atari-scores")),
             "speed-up": scaling.gain_table(data("scaling")),
             "speed": atari_speed.table(data("atari-speed")),
             "lock": lock_and_averaging.table(data("lock-and-averaging")),
@@ -75,7 +71,7 @@ def main() -> None:
     scaling.draw(data("scaling"), RESULTS / "scaling.png")
     papers.draw(data("papers"), papers.PICTURE)
     papers.draw_breakout(data("papers"), RESULTS / "breakout.png")
-    atari_3.draw(atari_3_learners(), RESULTS / "atari-3.png")
+    atari_games.draw_atari_3(data("atari-scores"), RESULTS / "atari-3.png")
     peers.draw_kills(data("peers"), RESULTS / "kills.png")
 
 

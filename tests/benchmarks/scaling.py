@@ -2,7 +2,6 @@
 
     python -m tests.benchmarks.scaling speed-up    # 1, 4 and 16 nodes on three games, and further arms on Breakout
     python -m tests.benchmarks.scaling sticky      # 1 and 16 nodes on Boxing and Breakout, with sticky actions
-    python -m tests.benchmarks.scaling atari-5     # 16 nodes with sticky actions, 2.5 million env_steps
     python -m tests.benchmarks.scaling qbert       # one node, 10 million env_steps
     python -m tests.benchmarks.scaling minatar     # 1, 4 and 8 nodes, with and without the rule (pip install minatar)
     python -m tests.benchmarks.scaling speed-up --only Breakout-16 --seeds 1 --env-steps 100000
@@ -42,7 +41,6 @@ from tests.sim.cluster import NUMEL, VirtualCluster
 from zpala.errors import ExitCode
 from zpala.gossip.partners import exchanges_per_update
 from zpala.node.loop import growing_batch
-from zpala.results.atari_scores import ATARI_5, human_normalized, summarise
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 from zpala.runs.metrics_log import read_rows
 
@@ -111,7 +109,6 @@ def atari(game: str, nodes: int) -> Arm:
     return Arm(game, f"{game}NoFrameskip-v4", nodes, int(round(BASELINE_ENV_STEPS * nodes**0.25, -4)))
 
 
-ATARI_5_GAMES = {rom: rom.title().replace("_", "") for rom in ATARI_5}
 TASKS = {
     "speed-up": [
         *(atari(game, nodes) for game in ("Breakout", "Pong", "Seaquest") for nodes in (1, 4, 16)),
@@ -123,9 +120,6 @@ TASKS = {
         replace(atari(game, nodes), game=f"sticky-{game}", env=f"ALE/{game}-v5")
         for game in ("Boxing", "Breakout")
         for nodes in (1, 16)
-    ],
-    "atari-5": [
-        Arm(f"sticky-{game}", f"ALE/{game}-v5", 16, 2_500_000, checkpoints=0) for game in ATARI_5_GAMES.values()
     ],
     "qbert": [Arm("Qbert", "QbertNoFrameskip-v4", 1, 10_000_000, budget=10_000_000, checkpoints=4)],
     "minatar": [
@@ -352,22 +346,6 @@ def rule_table(results: Sequence[Result]) -> str:
     return markdown_table(["algorithm", "nodes", *headings], rows)
 
 
-def atari_5_table(results: Sequence[Result]) -> str:
-    """Returns a row for each game that has runs, and the Atari-5 score if all five have some."""
-    rows = []
-    returns = {}
-    for rom, game in ATARI_5_GAMES.items():
-        if runs := longest_runs(results, game=f"sticky-{game}"):
-            returns[rom] = statistics.mean(run["after_final_averaging"][0] for run in runs)
-            each_seed = ", ".join(with_error(*run["after_final_averaging"]) for run in runs)
-            normalised = human_normalized(rom, returns[rom])
-            assert normalised is not None
-            rows.append([game, each_seed, f"{100 * normalised:.0f} %"])
-    if (score := summarise(returns).get("Atari-5")) is not None:
-        rows.append(["Atari-5", "", f"{100 * score:.0f} %"])
-    return markdown_table(["game", "evaluation return", "human-normalised"], rows)
-
-
 def qbert_table(results: Sequence[Result]) -> str:
     """Returns a row for each checkpoint of the runs on Qbert, with a column for each seed."""
     runs = longest_runs(results, game="Qbert")
@@ -433,7 +411,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         time_in_rounds([arm for arm in arms.values() if arm.game == game], options.data)
     measure(chosen, options.seeds, options.data, options.runs, options.episodes)
     results = read_results(options.data)
-    tables = {"atari-5": atari_5_table, "qbert": qbert_table, "minatar": rule_table}
+    tables = {"qbert": qbert_table, "minatar": rule_table}
     print(tables.get(options.task, table)(results))
     draw(results, options.data.with_suffix(".png"))
 

@@ -14,7 +14,7 @@ def result(game: str, budget: int, seed: int, sampled: float, greedy: float = 0.
     return atari_games.run_key(game, budget, seed, 1, settings) | {"sampled": [sampled], "greedy": [greedy]}
 
 
-def test_atari_3_is_of_the_mean_over_both_seeds_of_the_unchanged_preset() -> None:
+def test_atari_3_is_of_the_mean_over_the_complete_seeds_of_the_unchanged_preset() -> None:
     returns = {"BattleZone": (7067, 19550), "NameThisGame": (6239, 6239), "Phoenix": (4596, 4596)}
     results = [
         result(game, 2_500_000, seed, sampled + offset, greedy)
@@ -22,18 +22,19 @@ def test_atari_3_is_of_the_mean_over_both_seeds_of_the_unchanged_preset() -> Non
         for seed, offset in ((2001, -1000), (2002, 1000))
     ]
     others = [result("Phoenix", 1000, 2001, 0), result("Phoenix", 2_500_000, 2001, 0, 0, "algorithm.gamma=0.9")]
-    assert atari_games.atari_3_table(results + others).splitlines()[2:5] == [
-        "| `pala`, sampled actions | 7,067 | 6,239 | 4,596 | 35 % |",
-        "| `pala`, greedy actions | 19,550 | 6,239 | 4,596 | 56 % |",
-        "| PPO (SLM Lab) | 18,400 | 5,160 | 5,890 | 48 % |",
-    ]
-    assert "| `pala`, sampled actions | 7,067 | 6,239 |  |  |" in atari_games.atari_3_table(results[:-1])
+    lines = atari_games.atari_3_table(results + others).splitlines()
+    # By hand: the games give 13.5, 68.6 and 59.2 % of human play, and 14.5^0.3706 * 69.6^0.5133 * 60.2^0.1015 = 36.0.
+    assert "| zpala | 7,067 | 6,239 | 4,596 | 35 % |" in lines
+    assert "| zpala, greedy actions | 19,550 | 6,239 | 4,596 | 56 % |" in lines
+    assert "| PPO | 18,400 | 5,160 | 5,890 | 48 % |" in lines
+    assert "| zpala | 6,067 | 5,239 | 3,596 |" in atari_games.atari_3_table(results[:-1])
+    assert "zpala" not in atari_games.atari_3_table(results[:-2])
 
 
 def test_all_drawn_games_are_listed_and_sampled_actions_decide() -> None:
     results = [result("Amidar", 1_000_000, 2001, 146), result("Gopher", 1_000_000, 2001, 905, 2000)]
     assert atari_games.further_table(results).splitlines()[2:] == [
-        "| Amidar | 146 | 0 | 145 | `pala` |",
+        "| Amidar | 146 | 0 | 145 | zpala |",
         "| DemonAttack |  |  | 1,240 |  |",
         "| Frostbite |  |  | 255 |  |",
         "| Gopher | 905 | 2,000 | 906 | PPO |",

@@ -195,18 +195,6 @@ def test_the_runs_with_and_without_the_scaling_rule_share_a_row() -> None:
     assert scaling.rule_table(results).splitlines()[-1] == "| a2c | 4 | 22.5 | 11.5 |  | 300 |"
 
 
-def test_the_table_has_the_atari_5_score_only_if_all_games_have_runs() -> None:
-    def run(game: str, mean: float) -> Result:
-        name = f"sticky-{game}"
-        return {"kind": "run", "game": name, "name": name, "env_steps": 600, "after_final_averaging": [mean, 1.0]}
-
-    # The human's return on BattleZone gives 101^0.382 - 1 = 4.8 %. A return of -24 is below random play in all games.
-    results = [run("BattleZone", 37187.5)]
-    assert "Atari-5" not in scaling.atari_5_table(results)
-    results += [run(game, -24.0) for game in ("DoubleDunk", "NameThisGame", "Phoenix", "Qbert")]
-    assert "| Atari-5 |  | 5 % |" in scaling.atari_5_table(results)
-
-
 def test_the_tables_of_the_results_are_those_of_their_data() -> None:
     for page, tables in pages.tables().items():
         shown = re.findall(r"<!-- (\S+) -->\n((?:\n\|.*)+)", (RESULTS / page).read_text(encoding="utf-8"))

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 
-from tests.benchmarks import atari_3, pages, scaling
+from tests.benchmarks import atari_games, pages, scaling
 from tests.benchmarks.results import select
 from tests.pages.markdown import MANUAL, PAGES
 
@@ -27,8 +28,11 @@ def test_the_returns_on_breakout() -> None:
 
 
 def test_the_atari_3_scores() -> None:
-    learners = pages.atari_3_learners()
-    ours, ppo = (atari_3.percent(learners[name]) for name in (atari_3.OURS, "PPO"))
+    runs = select(pages.data("atari-scores"), kind="game", budget=atari_games.ATARI_3.env_steps)
+    learners = atari_games.atari_3_learners(runs)
+    ours, ppo, rainbow = (atari_games.atari_3_percent(learners[name]) for name in ("zpala", "PPO", "Rainbow"))
+    assert f"its Atari-3 score is {rainbow:.0f} %" in README
+    assert f"at most {math.ceil(max(run['cpu_s'] for run in runs) / 60)} minutes of one core" in RESULTS
     assert f"is {ours:.0f} % against {ppo:.0f} %" in README
     assert f"score of {ours:.0f} %, where PPO has {ppo:.0f} %" in RESULTS
 
