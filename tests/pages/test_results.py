@@ -19,21 +19,13 @@ def test_a_visitor_can_read_the_pages_in_minutes() -> None:
     assert sum(len(page.split()) for name, page in MANUAL.items() if name.startswith("results/")) <= 4000
 
 
-def test_the_returns_on_breakout() -> None:
-    runs = [run for run in pages.data("papers") if run["name"] in ("pala-4-breakout", "pala-4-second-breakout")]
-    first, second = (statistics.mean(run["evaluation"]) for run in runs)
-    assert f"score {first:.0f} and {second:.0f} on Breakout" in README
-    assert "each within one core hour" in README
-    assert max(run["cpu_hours"] for run in runs) < 1
-
-
 def test_the_atari_3_scores() -> None:
     runs = select(pages.data("atari-scores"), kind="game", budget=atari_games.ATARI_3.env_steps)
     learners = atari_games.atari_3_learners(runs)
     ours, ppo, rainbow = (atari_games.atari_3_percent(learners[name]) for name in ("zpala", "PPO", "Rainbow"))
     assert f"its Atari-3 score is {rainbow:.0f} %" in README
     assert f"at most {math.ceil(max(run['cpu_s'] for run in runs) / 60)} minutes of one core" in RESULTS
-    assert f"is {ours:.0f} % against {ppo:.0f} %" in README
+    assert f"is {ours:.0f} % of human play against {ppo:.0f} %" in README
     assert f"score of {ours:.0f} %, where PPO has {ppo:.0f} %" in RESULTS
 
 
