@@ -46,7 +46,7 @@ class Learner:
 
         ``after_round`` is called after each iteration of collecting and learning, and returns true to end the run.
         ``after_averaging`` follows it once the model is the one with which the node acts next. Before that, the model
-        may contain a delayed step without its averaging; see ``gossip/growing_batch.py``.
+        may contain a delayed step without its averaging; see ``node/loop/growing_batch.py``.
 
         Raises:
             Interrupted: A signal or the memory limit has ended training.
