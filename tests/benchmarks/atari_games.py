@@ -194,17 +194,14 @@ def draw_atari_3(results: Sequence[Result], picture: Path) -> None:
 
 
 def further_table(results: Sequence[Result]) -> str:
-    """Compares sampled actions with PPO's training return on each of the drawn games, even if it has no run yet."""
-    rows = []
-    for game, runs in runs_by_game(results, FURTHER).items():
-        published = published_returns(FURTHER.env_steps)["PPO"][game]
-        if not runs:
-            rows.append([game, "", "", number(published), ""])
-            continue
-        winner = "zpala" if mean_return(runs, "sampled") > published else "PPO"
-        rows.append([game, *(number(mean_return(runs, play)) for play in PLAYS), number(published), winner])
-    headings = ["after 1 million env_steps", "zpala, sampled actions", "greedy actions", "PPO"]
-    return markdown_table([*headings, "higher with sampled actions"], rows)
+    """Compares zpala with PPO's training return on each of the drawn games, even if it has no run yet."""
+    runs = runs_by_game(results, FURTHER)
+    published = published_returns(FURTHER.env_steps)["PPO"]
+    rows = [
+        [OURS[play], *(number(mean_return(runs[game], play)) if runs[game] else "" for game in runs)] for play in PLAYS
+    ]
+    rows.append(["PPO", *(number(published[game]) for game in runs)])
+    return markdown_table(["learner", *runs], rows)
 
 
 def runs_table(results: Sequence[Result]) -> str:

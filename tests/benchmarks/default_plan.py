@@ -89,16 +89,9 @@ def table(results: Sequence[Result]) -> str:
         runs = select(results, task=name, level=level)
         defaults = select(runs, is_default=True)
         times = [median_s(select(runs, nodes=nodes)) for nodes in NODES]
-        cells = [f"{seconds:.0f}" if seconds < math.inf else "not reached" for seconds in (median_s(defaults), *times)]
-        rows.append([name, f"{level:g}", defaults[0]["plan"], *cells, f"{median_s(defaults) / min(times):.2f}"])
-    headings = [
-        "task",
-        "return",
-        "default plan",
-        "default, s",
-        *(f"-n {nodes}, s" for nodes in NODES),
-        "default / best",
-    ]
+        cells = [f"{seconds:.0f}" if seconds < math.inf else "not reached" for seconds in times]
+        rows.append([name, f"{level:g}", defaults[0]["nodes"], *cells, f"{median_s(defaults) / min(times):.2f}"])
+    headings = ["task", "return", "default nodes", *(f"-n {nodes}, s" for nodes in NODES), "default / best"]
     return markdown_table(headings, rows)
 
 

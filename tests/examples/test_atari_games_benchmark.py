@@ -31,15 +31,14 @@ def test_atari_3_is_of_the_mean_over_the_complete_seeds_of_the_unchanged_preset(
     assert "zpala" not in atari_games.atari_3_table(results[:-2])
 
 
-def test_all_drawn_games_are_listed_and_sampled_actions_decide() -> None:
+def test_all_drawn_games_are_listed_even_without_a_run() -> None:
     results = [result("Amidar", 1_000_000, 2001, 146), result("Gopher", 1_000_000, 2001, 905, 2000)]
-    assert atari_games.further_table(results).splitlines()[2:] == [
-        "| Amidar | 146 | 0 | 145 | zpala |",
-        "| DemonAttack |  |  | 1,240 |  |",
-        "| Frostbite |  |  | 255 |  |",
-        "| Gopher | 905 | 2,000 | 906 | PPO |",
-        "| Krull |  |  | 5,810 |  |",
-        "| VideoPinball |  |  | 27,900 |  |",
+    lines = atari_games.further_table(results).splitlines()
+    assert lines[0] == "| learner | Amidar | DemonAttack | Frostbite | Gopher | Krull | VideoPinball |"
+    assert lines[2:] == [
+        "| zpala | 146 |  |  | 905 |  |  |",
+        "| zpala, greedy actions | 0 |  |  | 2,000 |  |  |",
+        "| PPO | 145 | 1,240 | 255 | 906 | 5,810 | 27,900 |",
     ]
 
 

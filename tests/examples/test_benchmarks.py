@@ -41,11 +41,11 @@ def test_the_stopwatch_times_whole_updates_after_the_warm_up(
 def test_the_default_plan_is_compared_with_the_best_median() -> None:
     times: dict[int, list[float | None]] = {1: [10.0, 30.0, None], 2: [20.0, 20.0, 90.0], 4: [5.0, None, None]}
     results = [
-        {"task": "a", "level": 3.0, "nodes": nodes, "is_default": nodes == 1, "plan": "one", "seconds": seconds}
+        {"task": "a", "level": 3.0, "nodes": nodes, "is_default": nodes == 1, "seconds": seconds}
         for nodes, seeds in times.items()
         for seconds in seeds
     ]
-    assert default_plan.table(results).splitlines()[-1] == "| a | 3 | one | 30 | 30 | 20 | not reached | 1.50 |"
+    assert default_plan.table(results).splitlines()[-1] == "| a | 3 | 1 | 30 | 20 | not reached | 1.50 |"
 
 
 @pytest.mark.parametrize("task", libraries.TASKS)

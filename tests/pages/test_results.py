@@ -47,6 +47,13 @@ def test_the_gain_of_more_nodes() -> None:
     assert f"Four nodes need {float(scaling.speed_ups(results, four_nodes)[0]):.0f} times fewer" in RESULTS
 
 
+def test_the_suspicions_of_healthy_nodes() -> None:
+    runs = [run for run in pages.data("bad-nodes") if run["arm"].split(":")[1] in ("none", "events")]
+    assert not any(run["outvoted"] or run["repairs"] for run in runs)
+    assert f"None was ended or repaired in {len(runs)} runs" in MANUAL["results/runtime.md"]
+    assert f"There were {sum(run['suspicions'] for run in runs)} *suspicions*" in MANUAL["results/runtime.md"]
+
+
 def test_the_speeds_beside_rllib() -> None:
     (ours,) = select(pages.data("peers"), trainer="zpala", machines=8)
     (rllib,) = select(pages.data("peers"), trainer="rllib", machines=8)
