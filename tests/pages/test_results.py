@@ -25,7 +25,7 @@ def test_the_atari_3_scores() -> None:
     ours, ppo, rainbow = (atari_games.atari_3_percent(learners[name]) for name in ("zpala", "PPO", "Rainbow"))
     assert f"its Atari-3 score is {rainbow:.0f} %" in README
     assert f"at most {math.ceil(max(run['cpu_s'] for run in runs) / 60)} minutes of one core" in RESULTS
-    assert f"is {ours:.0f} % of human play against {ppo:.0f} %" in README
+    assert f"is {ours:.0f} % of human play, and standard PPO has {ppo:.0f} %" in README
     assert f"score of {ours:.0f} %, where PPO has {ppo:.0f} %" in RESULTS
 
 
@@ -43,6 +43,8 @@ def test_the_gain_of_more_nodes() -> None:
     assert f"{fewer_env_steps:.0f} times fewer steps each" in README
     assert f"{fewer_env_steps:.0f} times fewer env_steps each, in the median of {len(seeds)} runs" in RESULTS
     assert f"**estimated** {less_time:.0f} times less time" in RESULTS
+    (boxing,) = scaling.longest_runs(results, name="sticky-Boxing-16")
+    assert f"need {scaling.speed_ups(results, boxing)[0]} times fewer on Boxing" in RESULTS
     (four_nodes,) = scaling.longest_runs(results, name="Breakout-4")
     assert f"Four nodes need {float(scaling.speed_ups(results, four_nodes)[0]):.0f} times fewer" in RESULTS
 
