@@ -29,6 +29,14 @@ def test_the_atari_3_scores() -> None:
     assert f"score of {ours:.0f} %, where PPO has {ppo:.0f} %" in RESULTS
 
 
+def test_the_further_games_that_ppo_wins() -> None:
+    runs = atari_games.runs_by_game(pages.data("atari-scores"), atari_games.FURTHER)
+    ppo = atari_games.published_returns(atari_games.FURTHER.env_steps)["PPO"]
+    assert [atari_games.mean_return(runs[game], "sampled") < ppo[game] for game in runs].count(True) == 5
+    assert "On five of six other games, PPO is ahead" in README
+    assert "On five of [six random games]" in RESULTS
+
+
 def test_the_returns_before_and_after_the_change_of_pala() -> None:
     before, after = select(pages.data("pala-change"), game="Pong")
     assert round(before["cpu_s"] / 60) == round(after["cpu_s"] / 60) == 12
