@@ -38,10 +38,15 @@ def test_the_further_games_that_ppo_wins() -> None:
 
 
 def test_the_returns_before_and_after_the_change_of_pala() -> None:
-    before, after = select(pages.data("pala-change"), game="Pong")
-    assert round(before["cpu_s"] / 60) == round(after["cpu_s"] / 60) == 12
-    returns = f"scores {statistics.mean(after['sampled']):.1f} against {statistics.mean(before['sampled']):.1f}"
-    assert returns in MANUAL["results/papers.md"]
+    runs = select(pages.data("pala-change"), settings=[])
+    page = MANUAL["results/papers.md"]
+    for game in ("Pong", "Breakout"):
+        before, after = select(runs, game=game)
+        assert 0.95 < after["cpu_s"] / before["cpu_s"] <= 1
+        assert f"{statistics.mean(after['sampled']):.1f} against {statistics.mean(before['sampled']):.1f}" in page
+    for game in ("DemonAttack", "Krull"):
+        (before,) = select(runs, game=game)
+        assert f"{game} ({statistics.mean(before['sampled']):,.0f})" in page
 
 
 def test_the_gain_of_more_nodes() -> None:
