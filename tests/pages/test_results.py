@@ -47,6 +47,8 @@ def test_the_returns_before_and_after_the_change_of_pala() -> None:
     for game in ("DemonAttack", "Krull"):
         (before,) = select(runs, game=game)
         assert f"{game} ({statistics.mean(before['sampled']):,.0f})" in page
+    (longer,) = select(pages.data("pala-change"), settings=["algorithm.gae_lambda=0.8", "algorithm.initial_gamma=0.99"])
+    assert f"`pala` scores {statistics.mean(longer['sampled']):,.0f}" in page
 
 
 def test_the_gain_of_more_nodes() -> None:
