@@ -34,7 +34,7 @@ ENV_STEPS_PER_NODE = 50_000  # With a smaller share of the budget, a node makes 
 WORKER_STEP_S = 0.0005
 WORKERS_MIN = 3
 WORKERS_PER_NODE = 4  # A node handles the messages of its workers in one process, so it can keep only few busy.
-THREADS_PER_NODE = 2  # With images, a second thread gains about as much as a second node, and needs no memory.
+THREADS_PER_NODE = 2  # Threads divide a large batch of images well. With small batches, a second node gains more.
 BUSY_THREADS_MAX = 3  # By Amdahl's law, a node of A2C on Atari keeps about this many cores busy, with any threads.
 
 
@@ -154,7 +154,7 @@ def _nodes_for_cores(cores: int, workload: Workload) -> int:
         return max(1, min(math.ceil(cores / (environments * simulator_cores)), cores // simulator_cores))
     threads = config.node.threads
     if threads == "auto":
-        threads = THREADS_PER_NODE if spec.images else 1
+        threads = THREADS_PER_NODE if spec.images and not _has_small_batches(config) else 1
     if simulator.can_share:
         workers = min(workers, WORKERS_PER_NODE)
     may_wait = _is_slow(workload) and not simulator.computes
