@@ -30,9 +30,3 @@ def test_a_new_budget_is_not_mentioned_if_no_value_jumps(caplog: pytest.LogCaptu
     settings = {"algorithm.name": "dqn", "algorithm.epsilon": [1.0, 0.05, 0.1], "run.total_env_steps": 2_000}
     warn_of_jumps(load_config(None, settings), budget_before=1_000, cluster_env_steps=1_000)
     assert not caplog.text
-
-
-def test_a_new_budget_names_a_discount_that_jumps(caplog: pytest.LogCaptureFixture) -> None:
-    settings = {"algorithm.gamma": 0.9, "algorithm.initial_gamma": 0.5, "run.total_env_steps": 4_000}
-    warn_of_jumps(load_config(None, settings), budget_before=1_000, cluster_env_steps=1_000)
-    assert "the discount jump from 0.9 to 0.6" in caplog.text

@@ -122,21 +122,6 @@ class Constant:
         agent.flat.load(tensors)
 
 
-@pytest.mark.parametrize(("initial", "gammas"), [(0.5, [0.5, 0.6, 0.9]), (0.95, [0.9, 0.9, 0.9])])
-def test_the_discount_rises_to_gamma_and_never_exceeds_it(initial: float, gammas: list[float]) -> None:
-    """All values are 2, and a rollout is one step without a reward. So its return is twice the discount."""
-    agent = agent_of(A2C, A2CSettings(gamma=0.9, initial_gamma=initial))
-    Constant(agent, 2.0)
-    rollout = random_rollout(spec(), 1, 4)
-    rollout.valid.fill_(True)
-    for tensor in (rollout.rewards, rollout.terminated, rollout.truncated):
-        tensor.zero_()
-    for progress, gamma in zip((0.0, 0.25, 1.0), gammas, strict=True):
-        act_everywhere(agent, rollout, progress)
-        statistics = agent.update(rollout, 0.0, progress)
-        assert statistics.named["value_loss"] == pytest.approx((2 - 2 * gamma) ** 2, rel=1e-4)
-
-
 @pytest.mark.parametrize(("limit", "factor"), [(0.8, 0.0), (0.9, (0.9 - 0.811278) / 0.15), (1.0, 1.0)])
 def test_the_entropy_bonus_fades_out_below_its_limit(limit: float, factor: float) -> None:
     """The legal actions have the probabilities 3/4 and 1/4, which is 81.1278 % of their maximal entropy.

@@ -14,7 +14,6 @@ from zpala.config.sections import Config
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.node.state.env_wrapper_states import WRAPPERS
 from zpala.node.state.training_state import LoadScope, SavedState, TrainingState
-from zpala.rl.algorithms.a2c import A2CSettings
 from zpala.rl.learning.hyperparameters import schedules, value_at
 from zpala.rl.models.networks import Network
 from zpala.runs.checkpoints import (
@@ -135,10 +134,6 @@ def warn_of_jumps(config: Config, budget_before: int, cluster_env_steps: int) ->
         old, new = value_at(schedule, before), value_at(schedule, now)
         if old != new:
             jumps.append(f"algorithm.{name} jumps from {old:.3g} to {new:.3g}")
-    if isinstance(config.algorithm, A2CSettings):
-        old, new = config.algorithm.gamma_at(before), config.algorithm.gamma_at(now)
-        if old != new:
-            jumps.append(f"algorithm.initial_gamma makes the discount jump from {old:.3g} to {new:.3g}")
     if config.run.callbacks and before != now:
         jumps.append("callbacks see the new progress")
     if jumps:

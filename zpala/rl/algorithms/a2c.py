@@ -7,7 +7,6 @@ One update:
 3. Make one optimiser step on ``a2c_loss`` over the whole rollout.
 
 Sources: Mnih et al. 2016 (arXiv 1602.01783), and PAAC of Clemente et al. 2017 (arXiv 1705.04862).
-The rising discount follows Francois-Lavet et al. 2015 (arXiv 1512.02011).
 """
 
 from __future__ import annotations
@@ -19,9 +18,9 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from zpala.rl.learning.algorithm import Context, Statistics
+from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.learning.executor import Fixed
-from zpala.rl.learning.hyperparameters import OptimizerName, ScalingRule, Schedule, value_at
+from zpala.rl.learning.hyperparameters import OptimizerName, ScalingRule, Schedule
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
 from zpala.rl.learning.policy_gradient_base import (
     PolicyGradient,
@@ -56,17 +55,6 @@ class A2CSettings(PolicyGradientSettings):
         description="Give the entropy bonus only while the entropy is below this share of its maximum, so that small "
         "advantages can move the policy. It fades out over the last 0.15. Continuous actions ignore it.",
     )
-    initial_gamma: float = Field(
-        1.0,
-        gt=0,
-        le=1,
-        description="If this is below gamma, the discount rises linearly from it to gamma over the run. "
-        "A short horizon makes the early advantages less noisy.",
-    )
-
-    def gamma_at(self, progress: float) -> float:
-        """Returns the discount per env_step after the fraction ``progress`` of the run."""
-        return value_at((min(self.initial_gamma, self.gamma), self.gamma), progress)
 
 
 class A2C(PolicyGradient):
@@ -87,16 +75,10 @@ class A2C(PolicyGradient):
     Settings = A2CSettings
     settings: A2CSettings
 
-    def __init__(self, context: Context) -> None:
-        super().__init__(context)
-        # A CUDA graph or a compiled step would keep the first value of a float.
-        self._gamma = torch.full((), self.settings.gamma, dtype=torch.float32, device=self.device)
-
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         """Makes one optimiser step from the whole rollout, unless it has no valid step."""
         if not rollout.valid.any():
             return Statistics(True, {})
-        self._gamma.fill_(self.settings.gamma_at(progress))
         batch = self._batch(rollout)
         results = self.executor.learn(self._gradient, batch, self._fixed(rollout)).tolist()
         finite = apply_step(results, self.flat, self.optimizer, learning_rate)
@@ -113,7 +95,7 @@ class A2C(PolicyGradient):
         evaluated = self.policy.evaluate(outputs, batch.actions.flatten(0, 1))
         returns = lambda_returns(
             batch.rewards,
-            discounts(batch.terminated, batch.truncated, self._gamma),
+            discounts(batch.terminated, batch.truncated, settings.gamma),
             values.detach().view_as(batch.rewards),
             batch.final_values,
             batch.bootstrap_values,

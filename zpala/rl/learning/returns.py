@@ -49,7 +49,7 @@ def mean_weights(valid: Tensor) -> Tensor:
     return weights / weights.sum().clamp_(min=1.0)
 
 
-def discounts(terminated: Tensor, truncated: Tensor, gamma: float | Tensor) -> Discounts:
+def discounts(terminated: Tensor, truncated: Tensor, gamma: float) -> Discounts:
     ended = terminated | truncated
     return Discounts(through=gamma * (~ended).float(), final=gamma * (truncated & ~terminated).float())
 
