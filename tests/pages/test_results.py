@@ -45,10 +45,11 @@ def test_the_returns_before_and_after_the_change_of_pala() -> None:
         assert 0.95 < after["cpu_s"] / before["cpu_s"] <= 1
         assert f"{statistics.mean(after['sampled']):.1f} against {statistics.mean(before['sampled']):.1f}" in page
     for game in ("DemonAttack", "Krull"):
-        (before,) = select(runs, game=game)
+        (before,) = select(runs, game=game, commit="a01bfb3c")
         assert f"{game} ({statistics.mean(before['sampled']):,.0f})" in page
     (longer,) = select(pages.data("pala-change"), settings=["algorithm.gae_lambda=0.8", "algorithm.initial_gamma=0.99"])
-    assert f"`pala` scores {statistics.mean(longer['sampled']):,.0f}" in page
+    for run in (longer, *select(runs, commit="8e389d27")):
+        assert f"{statistics.mean(run['sampled']):,.0f} on {run['game']}" in page
 
 
 def test_the_gain_of_more_nodes() -> None:
