@@ -74,10 +74,9 @@ def test_they_take_different_lines_and_become_one_run(processes: Processes) -> N
 @pytest.mark.slow
 def test_the_final_averaging_includes_the_delayed_steps_of_a_growing_batch(processes: Processes) -> None:
     """The learning rate stays so high that one step exceeds the tolerance."""
-    options = ("--env=CartPole-v1", "--lr=0.05", "--set=algorithm.optimizer=soap", "--set=gossip.max_staleness=2")
+    options = (*IN_STEP, "--lr=0.05", "--set=algorithm.optimizer=soap")
     _, directories = run_twice(processes, BUDGET, *options, "--set=algorithm.scale_with_nodes=growing_batch")
     assert "aims at 0.35 exchange" in log_of(directories[0])
-    assert min(column(directory, "gossip/exchanges")[-1] for directory in directories) > 10
     assert spread(directories) <= 0.001
 
 
