@@ -106,10 +106,8 @@ def test_a_stopped_cluster_continues_in_another_order_with_other_settings_and_a_
     processes: Processes,
 ) -> None:
     hosts = processes.hosts(2)
-    nodes = [
-        processes.node(hosts, "--name", name, "--total-env-steps", 10**8, "--set", "run.checkpoint_interval_s=0.5")
-        for name in ("n0", "n1")
-    ]
+    endless = (*PACED, "--total-env-steps", 10**8, "--set", "run.checkpoint_interval_s=0.5")
+    nodes = [processes.node(hosts, "--name", name, *endless) for name in ("n0", "n1")]
     for node in nodes:
         node.wait_for("averaged with 1/1 peers")
     directories = [processes.folder / "run/nodes" / name for name in ("n0", "n1")]
@@ -120,12 +118,12 @@ def test_a_stopped_cluster_continues_in_another_order_with_other_settings_and_a_
         assert node.end() == ExitCode.STOPPED
     before = [load_checkpoint(directory).state for directory in directories]
     # It waits for n1, which doesn't come: nothing is learned, and nothing is lost.
-    waiting = processes.node(hosts, "--name", "n0", "--resume", "auto")
+    waiting = processes.node(hosts, *PACED, "--name", "n0", "--resume", "auto")
     waiting.wait_for("resuming from")
     waiting.send(signal.SIGTERM)
     assert waiting.end() == ExitCode.STOPPED
     assert load_checkpoint(directories[0]).state == before[0]
-    other = processes.node(hosts, "--name", "n0", "--resume", "auto", "--algorithm", "ppo")
+    other = processes.node(hosts, *PACED, "--name", "n0", "--resume", "auto", "--algorithm", "ppo")
     other.wait_for(r"algorithm\.name can't change when resuming")
     assert other.end() == ExitCode.USAGE
     assert json.loads((directories[0] / "run.json").read_text())["exit_code"] == ExitCode.USAGE
@@ -133,7 +131,7 @@ def test_a_stopped_cluster_continues_in_another_order_with_other_settings_and_a_
     damaged.write_bytes(damaged.read_bytes()[:-1])
 
     budget = max(state["cluster_env_steps"] for state in before) + 20_000
-    options = ("--total-env-steps", budget, "--resume", "auto")
+    options = (*PACED, "--total-env-steps", budget, "--resume", "auto")
     resumed = [
         processes.node(hosts, *options, "--name", "n1", "--num-envs", "6"),
         processes.node(hosts, *options, "--name", "n0"),

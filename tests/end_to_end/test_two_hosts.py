@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.processes import ZPALA, Processes, spread
+from tests.end_to_end.processes import PACED, ZPALA, Processes, spread
 from tests.faults import namespaces
 from tests.faults.namespaces import ADDRESSES
 from zpala.runs.checkpoints import load_checkpoint
@@ -30,7 +30,7 @@ def hosts() -> Iterator[list[tuple[str, ...]]]:
 def test_the_same_command_on_two_hosts(hosts: list[tuple[str, ...]], processes: Processes, tmp_path: Path) -> None:
     peers = tmp_path / "hosts.txt"
     peers.write_text("".join(f"{address}:{PORT}\n" for address in ADDRESSES))
-    options = ("--total-env-steps", BUDGET, "--set", "gossip.max_staleness=64")
+    options = (*PACED, "--total-env-steps", BUDGET, "--set", "gossip.max_staleness=64")
 
     pair = [processes.node(peers, *options, "--insecure", command=command) for command in hosts]
     for index, process in enumerate(pair):

@@ -14,7 +14,7 @@ from gymnasium import spaces
 from imageio_ffmpeg import count_frames_and_secs
 
 from tests.benchmarks.allreduce import Task, run
-from tests.end_to_end.processes import SMALL, ZPALA, Processes, column, spread
+from tests.end_to_end.processes import PACED, SMALL, ZPALA, Processes, column, spread
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.diagnostics.environment_check import examine
@@ -56,7 +56,7 @@ def test_the_hosts_file_gives_four_nodes_to_four_times_the_same_command(processe
     peers.write_text(text)
     node, option, file, run_file = command_in("hosts.localhost.txt", "zpala")
     assert (node, option, file) == ("node", "--peers", "examples/hosts.localhost.txt")
-    small = (*SMALL[2:], "--total-env-steps", "30_000", "--run-dir", processes.folder / "run")
+    small = (*SMALL[2:], *PACED, "--total-env-steps", "30_000", "--run-dir", processes.folder / "run")
     nodes = [processes(node, option, peers, ROOT / run_file, *small) for _ in range(4)]
     assert [process.end() for process in nodes] == [0, 0, 0, 0], "\n".join(process.text for process in nodes)
     assert {process.wait_for(r"127.0.0.1:(\d+): line \d ").group(1) for process in nodes} == set(map(str, ports))
