@@ -58,7 +58,8 @@ def published_returns(env_steps: int) -> dict[str, Returns]:
 
 ATARI_3 = Experiment(("BattleZone", "NameThisGame", "Phoenix"), 2_500_000, (2001, 2002))
 # The draw is among the 13 games that have PPO's return after 1 million env_steps.
-FURTHER_GAMES = sorted(random.Random(DRAW_SEED).sample(sorted(published_returns(1_000_000)["PPO"]), 6))
+DRAWN_GAMES = random.Random(DRAW_SEED).sample(sorted(published_returns(1_000_000)["PPO"]), 7)
+FURTHER_GAMES = sorted(set(DRAWN_GAMES) - {"DemonAttack"})  # That game has helped to choose the preset's horizon.
 FURTHER = Experiment(FURTHER_GAMES, 1_000_000, (2001,))
 EXPERIMENTS = {"atari3": ATARI_3, "further": FURTHER, "other": Experiment((), 1_000_000, (2001,))}
 
@@ -167,6 +168,12 @@ def atari_3_learners(results: Sequence[Result]) -> dict[str, Returns]:
     return {name: learners[name] for name in sorted(learners, key=lambda name: -atari_3_percent(learners[name]))}
 
 
+def atari_3_of_seeds(results: Sequence[Result]) -> list[float]:
+    """Returns zpala's score in percent, with sampled actions, for each seed that has all three games."""
+    by_seed = [atari_3_learners(select(results, seed=seed)) for seed in ATARI_3.seeds]
+    return [atari_3_percent(learners[OURS["sampled"]]) for learners in by_seed if OURS["sampled"] in learners]
+
+
 def atari_3_table(results: Sequence[Result]) -> str:
     rows = [
         [name, *(number(returns[game]) for game in ATARI_3.games), f"{atari_3_percent(returns):.0f} %"]
@@ -176,7 +183,7 @@ def atari_3_table(results: Sequence[Result]) -> str:
 
 
 def draw_atari_3(results: Sequence[Result], picture: Path) -> None:
-    """Draws a bar for each published learner, and one for zpala with sampled actions."""
+    """Draws a bar for each published learner, and one for zpala with sampled actions, with a dot for each seed."""
     from matplotlib.figure import Figure
 
     scores = {name: atari_3_percent(returns) for name, returns in atari_3_learners(results).items()}
@@ -185,10 +192,13 @@ def draw_atari_3(results: Sequence[Result], picture: Path) -> None:
     axes = figure.subplots()
     colours = [COLOURS[0] if name == OURS["sampled"] else "0.7" for name in scores]
     bars = axes.barh(list(scores), list(scores.values()), color=colours, height=0.65)
-    axes.bar_label(bars, fmt="{:.0f} %", padding=3)
+    labels = axes.bar_label(bars, fmt="{:.0f} %", label_type="center")
+    labels[list(scores).index(OURS["sampled"])].set_color("white")
+    seeds = atari_3_of_seeds(results)
+    axes.plot(seeds, [OURS["sampled"]] * len(seeds), "k.")
     axes.invert_yaxis()
     axes.margins(x=0.1)
-    axes.set(xlabel="Atari-3 after 2.5 million env_steps, % of human play\nGrey bars are published results.")
+    axes.set(xlabel="Atari-3 after 2.5 million env_steps, % of human play\nGrey bars are published results, and dots are seeds.")
     axes.spines[["top", "right"]].set_visible(False)
     figure.savefig(picture, metadata={"Software": None})
 

@@ -34,11 +34,11 @@ def test_atari_3_is_of_the_mean_over_the_complete_seeds_of_the_unchanged_preset(
 def test_all_drawn_games_are_listed_even_without_a_run() -> None:
     results = [result("Amidar", 1_000_000, 2001, 146), result("Gopher", 1_000_000, 2001, 905, 2000)]
     lines = atari_games.further_table(results).splitlines()
-    assert lines[0] == "| learner | Amidar | DemonAttack | Frostbite | Gopher | Krull | VideoPinball |"
+    assert lines[0] == "| learner | Amidar | CrazyClimber | Frostbite | Gopher | Krull | VideoPinball |"
     assert lines[2:] == [
         "| zpala | 146 |  |  | 905 |  |  |",
         "| zpala, greedy actions | 0 |  |  | 2,000 |  |  |",
-        "| PPO | 145 | 1,240 | 255 | 906 | 5,810 | 27,900 |",
+        "| PPO | 145 | 72,800 | 255 | 906 | 5,810 | 27,900 |",
     ]
 
 

@@ -23,18 +23,21 @@ def test_the_atari_3_scores() -> None:
     runs = select(pages.data("atari-scores"), kind="game", budget=atari_games.ATARI_3.env_steps)
     learners = atari_games.atari_3_learners(runs)
     ours, ppo, rainbow = (atari_games.atari_3_percent(learners[name]) for name in ("zpala", "PPO", "Rainbow"))
-    assert f"its Atari-3 score is {rainbow:.0f} %" in README
+    assert f"its Atari-3 score is {atari_games.atari_3_percent(learners['Rainbow, large network']):.0f} %" in README
     assert f"at most {math.ceil(max(run['cpu_s'] for run in runs) / 60)} minutes of one core" in RESULTS
-    assert f"is {ours:.0f} % of human play, and standard PPO has {ppo:.0f} %" in README
-    assert f"score of {ours:.0f} %, where PPO has {ppo:.0f} %" in RESULTS
+    assert f"is {ours:.0f} % of human play" in README
+    assert f"standard PPO has {ppo:.0f} %, and Rainbow {rainbow:.0f} %" in README
+    large_ppo = atari_games.atari_3_percent(learners["PPO, large network"])
+    assert f"score of {ours:.0f} %, where PPO has {ppo:.0f} %, or {large_ppo:.0f} % with a large" in RESULTS
+    first, second = atari_games.atari_3_of_seeds(runs)
+    assert f"The two seeds have {first:.0f} and {second:.0f} %" in RESULTS
 
 
 def test_the_further_games_that_ppo_wins() -> None:
     runs = atari_games.runs_by_game(pages.data("atari-scores"), atari_games.FURTHER)
     ppo = atari_games.published_returns(atari_games.FURTHER.env_steps)["PPO"]
-    assert [atari_games.mean_return(runs[game], "sampled") < ppo[game] for game in runs].count(True) == 5
-    assert "On five of six other games, PPO is ahead" in README
-    assert "On five of [six random games]" in RESULTS
+    lost = [game for game in runs if runs[game] and atari_games.mean_return(runs[game], "sampled") < ppo[game]]
+    assert f"**is behind on {' and '.join(lost)}**" in MANUAL["results/papers.md"]
 
 
 def test_the_returns_before_and_after_the_change_of_pala() -> None:
@@ -44,12 +47,8 @@ def test_the_returns_before_and_after_the_change_of_pala() -> None:
         before, after = select(runs, game=game)
         assert 0.95 < after["cpu_s"] / before["cpu_s"] <= 1
         assert f"{statistics.mean(after['sampled']):.1f} against {statistics.mean(before['sampled']):.1f}" in page
-    for game in ("DemonAttack", "Krull"):
-        (before,) = select(runs, game=game, commit="a01bfb3c")
-        assert f"{game} ({statistics.mean(before['sampled']):,.0f})" in page
-    (longer,) = select(pages.data("pala-change"), settings=["algorithm.gae_lambda=0.8", "algorithm.initial_gamma=0.99"])
-    for run in (longer, *select(runs, commit="8e389d27")):
-        assert f"{statistics.mean(run['sampled']):,.0f} on {run['game']}" in page
+    before, after = (statistics.mean(run["sampled"]) for run in select(pages.data("pala-change"), game="DemonAttack"))
+    assert f"scores {after:,.0f} on it, and version 0.5.0 scores {before:,.0f}" in page
 
 
 def test_the_gain_of_more_nodes() -> None:
