@@ -198,7 +198,7 @@ def draw_atari_3(results: Sequence[Result], picture: Path) -> None:
     axes.plot(seeds, [OURS["sampled"]] * len(seeds), "k.")
     axes.invert_yaxis()
     axes.margins(x=0.1)
-    axes.set(xlabel="Atari-3 after 2.5 million env_steps, % of human play\nGrey bars are published results, and dots are seeds.")
+    axes.set(xlabel="Atari-3 after 2.5 million env_steps, % of human play\nGrey bars are published. Dots are seeds.")
     axes.spines[["top", "right"]].set_visible(False)
     figure.savefig(picture, metadata={"Software": None})
 
