@@ -77,6 +77,7 @@ def test_the_final_averaging_includes_the_delayed_steps_of_a_growing_batch(proce
     options = (*IN_STEP, "--lr=0.05", "--set=algorithm.optimizer=soap")
     _, directories = run_twice(processes, BUDGET, *options, "--set=algorithm.scale_with_nodes=growing_batch")
     assert "aims at 0.35 exchange" in log_of(directories[0])
+    assert min(column(directory, "gossip/exchanges")[-1] for directory in directories) > 10
     assert spread(directories) <= 0.001
 
 
