@@ -37,7 +37,10 @@ def test_the_further_games_that_ppo_wins() -> None:
     runs = atari_games.runs_by_game(pages.data("atari-scores"), atari_games.FURTHER)
     ppo = atari_games.published_returns(atari_games.FURTHER.env_steps)["PPO"]
     lost = [game for game in runs if runs[game] and atari_games.mean_return(runs[game], "sampled") < ppo[game]]
-    assert f"**is behind on {' and '.join(lost)}**" in MANUAL["results/papers.md"]
+    assert f"**is behind on {', '.join(lost[:-1])} and {lost[-1]}**" in MANUAL["results/papers.md"]
+    count, total = (["no", "one", "two", "three", "four", "five", "six"][len(games)] for games in (lost, runs))
+    assert f"On {total} random games, [PPO won {count}]" in README
+    assert f"[{count} of {total} random games]" in RESULTS
 
 
 def test_the_returns_before_and_after_the_change_of_pala() -> None:
