@@ -55,21 +55,24 @@ def test_an_atari_game_gets_pala_unless_the_user_has_chosen(settings: dict[str, 
 
 
 @pytest.mark.parametrize("name", ["pala", "gala", "paac", "a2c-atari", "ppo-atari", "nstep_q-atari", "dqn-atari"])
-def test_only_atari_games_get_life_loss_and_clipped_rewards(name: str, tmp_path: Path) -> None:
+def test_only_atari_games_get_life_loss_clipping_and_a_fading_bonus(name: str, tmp_path: Path) -> None:
     atari = load_config(None, {"preset": name, "environment.id": "qbert"})
     assert atari.environment.life_loss == (name in ("pala", "gala", "a2c-atari"))
     assert atari.algorithm.clip_rewards
     assert not getattr(atari.algorithm, "scale_rewards", False)
+    assert bool(getattr(atari.algorithm, "entropy_bonus_below", None)) == (name == "pala")
 
     other = load_config(None, {"preset": name, "environment.id": "CarRacing-v3"})
     assert not other.environment.life_loss
     assert not other.algorithm.clip_rewards
+    assert not getattr(other.algorithm, "entropy_bonus_below", None)
     assert getattr(other.algorithm, "scale_rewards", False) == (other.algorithm.name in ("a2c", "ppo"))
     assert load_config(write(tmp_path, other.to_toml()), {}).to_toml() == other.to_toml()
 
 
-def test_the_user_can_clip_the_rewards_of_any_game() -> None:
-    config = load_config(None, {"preset": "pala", "environment.id": "CarRacing-v3", "algorithm.clip_rewards": True})
+def test_the_user_can_give_any_game_the_learner_of_atari() -> None:
+    settings = {"algorithm.clip_rewards": True, "algorithm.entropy_bonus_below": 0.8}
+    config = load_config(None, {"preset": "pala", "environment.id": "CarRacing-v3", **settings})
     assert config.algorithm.model_dump() == load_config(None, {"preset": "pala"}).algorithm.model_dump()
 
 

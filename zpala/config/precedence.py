@@ -41,7 +41,7 @@ _TUNED = (
     "network.state_dependent_std",
 )
 # A preset's values for these settings apply only to Atari games.
-_ATARI_ONLY = ("environment.life_loss", "algorithm.clip_rewards")
+_ATARI_ONLY = ("environment.life_loss", "algorithm.clip_rewards", "algorithm.entropy_bonus_below")
 
 
 def load_config(run_file: Path | SettingsSource | None, overrides: Mapping[str, object]) -> Config:
@@ -97,10 +97,11 @@ def _is_plain_atari(sources: Sequence[SettingsSource]) -> bool:
 
 
 def _adapt_atari_preset(sources: Sequence[SettingsSource], algorithm: type[Algorithm]) -> SettingsSource:
-    """Returns the preset (the last of the ``sources``), without life loss and reward clipping outside Atari.
+    """Returns the preset (the last of the ``sources``), without the settings of ``_ATARI_ONLY`` in other games.
 
     Only ALE reports lives. Clipping would make a reward of 100 worth as much as one of 1, so the
-    algorithm scales rewards instead, if it can.
+    algorithm scales rewards instead, if it can. With a fading entropy bonus, an agent gives up an
+    action that has a cost, such as ViZDoom's shot, before it has learned when that action pays.
     """
     preset = sources[-1]
     if not any(preset.values.get(key) for key in _ATARI_ONLY):

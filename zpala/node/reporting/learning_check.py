@@ -22,7 +22,7 @@ UNIFORM_SHARE = 0.95
 
 REWARD_ADVICE = "Check the reward, reward steps towards the goal, or start some episodes nearer to it"
 ENTROPY_ADVICE = (
-    "make the rewards larger and more frequent, or raise the budget. Unless the run has the preset pala, first "
+    "make the rewards larger and more frequent, or raise the budget. Unless the preset pala trains on Atari, first "
     "lower algorithm.entropy_coefficient"
 )
 
