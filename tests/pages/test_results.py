@@ -48,7 +48,7 @@ def test_the_returns_before_and_after_the_change_of_pala() -> None:
     page = MANUAL["results/papers.md"]
     for game in ("Pong", "Breakout"):
         before, after = select(runs, game=game)
-        assert 0.95 < after["cpu_s"] / before["cpu_s"] <= 1
+        assert 10 * after["budget"] == 9 * before["budget"]  # Their CPU times come from different machines.
         assert f"{statistics.mean(after['sampled']):.1f} against {statistics.mean(before['sampled']):.1f}" in page
     before, after = (statistics.mean(run["sampled"]) for run in select(pages.data("pala-change"), game="DemonAttack"))
     assert f"scores {after:,.0f} on it, and version 0.5.0 scores {before:,.0f}" in page
