@@ -43,6 +43,7 @@ from zpala.gossip.partners import exchanges_per_update
 from zpala.node.loop import growing_batch
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 from zpala.runs.metrics_log import read_rows
+from zpala.system.global_state import torch_threads
 
 CALLBACK = Path(__file__).with_name("scaling_callback.py")
 NUM_ENVS = 16
@@ -189,8 +190,12 @@ def simulated_exchanges(nodes: int, update_s: float, exchange_s: float) -> float
     return exchanges / sum(node.learner.updates for node in cluster.nodes)
 
 
+@torch_threads(1)
 def evaluation_return(checkpoint: Path, episodes: int) -> list[float]:
-    """Returns the mean return of new episodes, and its standard error."""
+    """Returns the mean return of new episodes, and its standard error.
+
+    It uses one thread, because two wait for each other if another arm trains meanwhile.
+    """
     (score,) = zpala.evaluate(checkpoint, episodes=episodes, stochastic=True).scores
     return [round(score.mean, 2), round(score.std / math.sqrt(episodes), 2)]
 
