@@ -29,12 +29,11 @@ def test_zpala_must_reach_the_best_peer_twice_in_a_row_and_the_peer_must_beat_ra
         run("B", "zpala", 90.0, snapshots=snapshots),
     ]
     assert table(results).splitlines()[2:] == [
-        "| A | zpala, seed 1 | 1,000 | 90 ± 3 | 2.0 | 7.5 |",
-        "| A | zpala, seed 2 | 1,000 | 19 ± 3 | not reached |  |",
-        "| A | stable-baselines3 PPO | 1,000 | 12 ± 3 |  |  |",
-        "| A | RLlib APPO | 1,000 | 20 ± 3 |  |  |",
-        "| A | random play |  | 9 ± 4 |  |  |",
-        "| B | zpala, seed 1 | 1,000 | 90 ± 3 | no peer is clearly above random play |  |",
-        "| B | RLlib APPO | 1,000 | 20 ± 3 |  |  |",
-        "| B | random play |  | 11 ± 4 |  |  |",
+        "| zpala | 90 ± 3, 19 ± 3 | 90 ± 3 |",
+        "| stable-baselines3 PPO | 12 ± 3 |  |",
+        "| stable-baselines3 A2C |  |  |",
+        "| RLlib APPO | 20 ± 3 | 20 ± 3 |",
+        "| Sample Factory |  |  |",
+        "| random play | 9 ± 4 | 11 ± 4 |",
+        "| zpala: times sooner | 7.5, not reached | no peer is clearly above random play |",
     ]

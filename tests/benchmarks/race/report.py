@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean, stdev
 
+from tests.benchmarks.pictures import draw_band
 from tests.benchmarks.race.contestants import CONTESTANTS
 from tests.benchmarks.results import Result, markdown_table, number, select
 
@@ -55,33 +56,30 @@ def seconds_to_reach(run: Result, level: float) -> float | None:
     return None
 
 
-def lead_cells(run: Result, level: float | None) -> list[str]:
-    if run["contestant"] != "zpala":
-        return ["", ""]
+def times_sooner(results: Sequence[Result], game: str) -> str:
+    """Returns for each run of zpala how many times sooner than the best peer it reaches that peer's final return."""
+    level = best_peer_return(results, game)
     if level is None:
-        return ["no peer is clearly above random play", ""]
-    seconds = seconds_to_reach(run, level)
-    if seconds is None:
-        return ["not reached", ""]
-    return [f"{seconds / 60:.1f}", f"{run['limit_s'] / seconds:.1f}"]
+        return "no peer is clearly above random play"
+    cells = []
+    for run in select(results, kind="run", game=game, contestant="zpala"):
+        seconds = seconds_to_reach(run, level)
+        cells.append("not reached" if seconds is None else f"{run['limit_s'] / seconds:.1f}")
+    return ", ".join(cells)
 
 
 def table(results: Sequence[Result]) -> str:
-    """Returns a row for each run. Returns are means with their standard errors over the evaluation's episodes."""
-    rows = []
-    for game in games_of(results):
-        level = best_peer_return(results, game)
-        for name, contestant in CONTESTANTS.items():
-            for run in select(results, kind="run", game=game, contestant=name):
-                title = contestant.title
-                if len(contestant.seeds) > 1:
-                    title += f", seed {run['seed']}"
-                figures = [f"{run['env_steps']:,}", return_text(run["evaluation"]), *lead_cells(run, level)]
-                rows.append([game, title, *figures])
-        for random in select(results, kind="random", game=game):
-            rows.append([game, "random play", "", return_text(random["evaluation"]), "", ""])
-    headings = ["game", "library", "env_steps", "final return", "minutes to the best peer's return", "times sooner"]
-    return markdown_table(headings, rows)
+    """Returns a column for each game. A cell has each seed's mean return, and its standard error over the episodes."""
+    games = games_of(results)
+
+    def returns(**fields: object) -> list[str]:
+        runs_of_games = (select(results, game=game, **fields) for game in games)
+        return [", ".join(return_text(run["evaluation"]) for run in runs) for runs in runs_of_games]
+
+    rows = [[contestant.title, *returns(kind="run", contestant=name)] for name, contestant in CONTESTANTS.items()]
+    rows.append(["random play", *returns(kind="random")])
+    rows.append(["zpala: times sooner", *(times_sooner(results, game) for game in games)])
+    return markdown_table(["final return", *games], rows)
 
 
 def training_curve(run: Result) -> list[tuple[float, float]]:
@@ -95,8 +93,12 @@ def training_curve(run: Result) -> list[tuple[float, float]]:
     ]
 
 
+def in_minutes(curve: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
+    return [(seconds / 60, mean) for seconds, mean in curve]
+
+
 def draw(results: Sequence[Result], picture: Path) -> None:
-    """Draws a panel for each game, with training returns as lines and evaluation returns as dots."""
+    """Draws a panel for each game, with training returns as lines and bands, and evaluation returns as dots."""
     from matplotlib.figure import Figure
     from matplotlib.lines import Line2D
 
@@ -105,15 +107,14 @@ def draw(results: Sequence[Result], picture: Path) -> None:
     (panels,) = figure.subplots(1, len(games), squeeze=False)
     colours = {name: f"C{index}" for index, name in enumerate(CONTESTANTS)}
     for game, axes in zip(games, panels, strict=True):
-        for run in select(results, kind="run", game=game):
-            for points, style in ((training_curve(run), "-"), (evaluations(run), "o")):
-                minutes = [seconds / 60 for seconds, _ in points]
-                axes.plot(minutes, [mean for _, mean in points], style, color=colours[run["contestant"]], markersize=4)
+        for name, colour in colours.items():
+            if runs := select(results, kind="run", game=game, contestant=name):
+                draw_band(axes, [in_minutes(training_curve(run)) for run in runs], colour, name)
+                dots = [point for run in runs for point in in_minutes(evaluations(run))]
+                axes.plot(*zip(*dots, strict=True), "o", color=colour, markersize=4)
         if (level := best_peer_return(results, game)) is not None:
             axes.axhline(level, color="grey", linestyle=":")
         axes.set(title=game, xlabel="minutes, including start-up", xlim=(0, None))
-        axes.grid(visible=True, linewidth=0.5, alpha=0.4)
-        axes.spines[["top", "right"]].set_visible(False)
     panels[0].set(ylabel="return of whole games")
     legend = [Line2D([], [], color=colour, label=CONTESTANTS[name].title) for name, colour in colours.items()]
     legend += [
