@@ -2,7 +2,7 @@
 
 Needs Linux and the dependency group ``speed``.
 
-    python -m tests.benchmarks.libraries --record    # also replaces the data and the table of the results page
+    python -m tests.benchmarks.libraries
     python -m tests.benchmarks.libraries --tasks ppo-vectors sac-vectors --learners zpala sbx
 
 Every learner is a process of its own, and they run one after the other on the same core. ``stopwatch.py`` describes the
@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.benchmarks.nodes import LocalNodes
-from tests.benchmarks.results import RESULTS, ROOT, append_result, markdown_table, select, write_results, write_table
+from tests.benchmarks.results import ROOT, append_result, markdown_table, select
 from tests.benchmarks.sb3 import translate
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
@@ -35,7 +35,6 @@ from zpala.diagnostics.bench import ENDLESS, machine, machine_text
 from zpala.runs.checkpoints import load_checkpoint
 
 LIMIT_S = 300.0  # timeout of one process, in addition to its warm-up and window
-DATA = RESULTS / "libraries.jsonl"
 PACKAGES = ("stable-baselines3", "sbx-rl", "jax")
 
 Measurement = dict[str, Any]
@@ -235,7 +234,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--seconds", type=float, default=4.0, help="shortest duration of the window (default: 4)")
     parser.add_argument("--data", type=Path, help="append the measurements to this file")
-    parser.add_argument("--record", action="store_true", help="rewrite the results page, unless a learner fails")
     options = parser.parse_args(arguments)
     facts = machine()
     facts["versions"] |= installed_versions()
@@ -252,12 +250,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 append_result(options.data, measurements[-1])
     print(table(measurements), machine_text(facts), sep="\n\n")
     expected = [learner for task in options.tasks for learner in options.learners if learner not in TASKS[task].missing]
-    if len(measurements) < len(expected):
-        return 1
-    if options.record:
-        write_results(DATA, measurements)
-        write_table(RESULTS / "runtime.md", "libraries", table(measurements))
-    return 0
+    return 1 if len(measurements) < len(expected) else 0
 
 
 if __name__ == "__main__":

@@ -7,9 +7,7 @@ from tests.benchmarks import (
     atari_games,
     atari_speed,
     bad_nodes,
-    default_plan,
     defaults,
-    libraries,
     lock_and_averaging,
     many_simulators,
     papers,
@@ -49,9 +47,7 @@ def tables() -> dict[str, dict[str, str]]:
             "same-run": same_run.table(data("same-run")),
         },
         "runtime.md": {
-            "libraries": libraries.table(data("libraries")),
             "peers": peers.table(data("peers")),
-            "default-plan": default_plan.table(data("default-plan")),
             "allreduce": allreduce.table(data("allreduce")),
         },
         "../concepts/exchange.md": {

@@ -81,3 +81,12 @@ def test_the_speeds_beside_rllib() -> None:
     kept = f"{100 * ours['first_killed']['env_steps_per_s'] / ours['env_steps_per_s']:.0f} % of its speed"
     assert kept in README
     assert kept in RESULTS
+
+
+def test_the_speeds_beside_stable_baselines3() -> None:
+    speeds = {(run["task"], run["learner"]): run["env_steps_per_s"] for run in pages.data("libraries")}
+    ratios = {task: speeds[task, "zpala"] / speeds[task, "sb3"] for task, _ in speeds}
+    assert ratios.pop("sac-images") < 1
+    page = MANUAL["results/runtime.md"]
+    assert f"{min(ratios.values()):.1f} to {max(ratios.values()):.1f} times as fast as stable-baselines3" in page
+    assert f"SBX's DQN is {speeds['dqn-vectors', 'sbx'] / speeds['dqn-vectors', 'zpala']:.1f} times as fast" in page
