@@ -1,5 +1,5 @@
-# Every target needs only Python >= 3.11 and make: the first one makes .venv. "make demo" is the main job, "make test" tests it.
-PYTHON ?= python3
+# Every target needs only make and the Python of .python-version: the first one makes .venv. "make demo" is the main job, "make test" tests it.
+PYTHON ?= python$(shell cat .python-version)
 VENV ?= .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
@@ -7,7 +7,6 @@ CHECKS := $(VENV)/.checks
 DOCS := $(VENV)/.docs
 NODES ?= 4
 RUN_OPTIONS ?=
-NEWEST_PYTHON ?= python3.14
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 # A file stays whole in one worker.
 # Containers often forbid compiled files: each of the many processes would compile zpala again.
@@ -34,10 +33,9 @@ test-gpu: $(CHECKS)
 	$(BIN)/python -m tests.soak.cuda --checks-only --limit inf
 	$(BIN)/zpala bench examples/pong.toml --device cuda $(RUN_OPTIONS)
 
-# The wheel with the lowest versions that pyproject.toml allows, and with the newest Python. This downloads PyTorch twice.
+# The wheel with the lowest versions that pyproject.toml allows. This downloads another PyTorch.
 release-check: $(CHECKS)
 	$(BIN)/python -m tests.release.wheel --versions lowest
-	$(BIN)/python -m tests.release.wheel --python $(NEWEST_PYTHON)
 
 lint: $(CHECKS)
 	$(BIN)/ruff format --check .
@@ -66,18 +64,16 @@ clean:
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(STAMP): pyproject.toml constraints.txt
-	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "zpala needs Python 3.11 or newer: make PYTHON=python3.12 ...")'
+	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14) and "zpala needs Python 3.14: make PYTHON=PATH ...")'
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(INSTALL) -e '.[tb,plot,dashboard,video]'
 	touch $@
 
-# What only checks and tests need, so that "make demo" starts sooner. Dependency groups need pip 25.1.
+# What only checks and tests need, so that "make demo" starts sooner.
 $(CHECKS): $(STAMP)
-	$(INSTALL) 'pip>=25.1'
 	$(INSTALL) -e '.[onnx,wandb]' --group dev
 	touch $@
 
 $(DOCS): $(STAMP)
-	$(INSTALL) 'pip>=25.1'
 	$(INSTALL) --group docs
 	touch $@

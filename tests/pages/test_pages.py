@@ -1,7 +1,5 @@
 """The Markdown pages are correct: links, commands, messages, metrics, presets, run files and generated tables."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import importlib.util
@@ -184,9 +182,7 @@ def test_constraints_cover_the_direct_dependencies() -> None:
         *file["dependency-groups"].values(),
     ]
     requirements = [entry for entries in lists for entry in entries if isinstance(entry, str)]
-    pinned = {
-        line.partition("==")[0].lower() for line in (ROOT / "constraints.txt").read_text().splitlines() if "==" in line
-    }
+    pinned = set(re.findall(r"(?m)^([\w-]+)\S*[=<]=", (ROOT / "constraints.txt").read_text()))
     for requirement in requirements:
         name, bound = re.fullmatch(r"([A-Za-z0-9-]+)(?:\[\w+\])?(.*)", requirement).groups()  # type: ignore[union-attr]
         assert name.lower() in pinned

@@ -1,7 +1,5 @@
 """Uses every dependency and every data file of an installed zpala once. ``wheel.py`` runs this in an empty folder."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import json
 import re

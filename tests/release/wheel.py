@@ -2,12 +2,9 @@
 
     python -m tests.release.wheel
     python -m tests.release.wheel --versions lowest
-    python -m tests.release.wheel --python python3.14
 
 ``installed.py`` runs in a temporary folder, so it finds neither the source nor a development tool.
 """
-
-from __future__ import annotations
 
 import argparse
 import os
@@ -36,13 +33,13 @@ def run(*command: str | Path, cwd: Path) -> None:
     subprocess.run(command, cwd=cwd, env=environment, check=True, timeout=LIMIT_S)
 
 
-def check(python: str, versions: str, folder: Path) -> None:
+def check(versions: str, folder: Path) -> None:
     run(sys.executable, "-m", "build", "--quiet", "--outdir", "dist", ROOT, cwd=folder)
     (wheel,) = folder.glob("dist/*.whl")
     constraints = folder / "constraints.txt"
     constraints.write_text(lowest_versions() if versions == "lowest" else (ROOT / "constraints.txt").read_text())
 
-    run(python, "-m", "venv", "venv", cwd=folder)
+    run(sys.executable, "-m", "venv", "venv", cwd=folder)
     installed_python = folder / "venv/bin/python"
     install = ["-m", "pip", "install", "--quiet", "--no-compile", "--disable-pip-version-check", "-c", str(constraints)]
     run(installed_python, *install, f"{wheel}[{','.join(EXTRAS)}]", cwd=folder)
@@ -53,15 +50,11 @@ def check(python: str, versions: str, folder: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--python", default=sys.executable, help="the interpreter of the new environment")
     parser.add_argument("--versions", choices=("tested", "lowest"), default="tested", help="of the dependencies")
     options = parser.parse_args()
-    python = shutil.which(options.python)
-    if python is None:
-        parser.error(f"{options.python} is not installed. Name another one: make release-check NEWEST_PYTHON=PATH")
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # Otherwise every process would compile PyTorch again.
     with tempfile.TemporaryDirectory(prefix="zpala-wheel-") as folder:
-        check(str(Path(python).absolute()), options.versions, Path(folder))
+        check(options.versions, Path(folder))
 
 
 if __name__ == "__main__":
