@@ -6,8 +6,6 @@ All processes run on this machine. A barrier keeps them in step, which training 
 behind would copy a peer's model instead of averaging, and its own numbers would be missing from the mean.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import tempfile

@@ -6,8 +6,6 @@
 Other games: tictactoe_v3, chess_v6, go_v5.
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import Any
 

@@ -7,8 +7,6 @@
 the parameters of the network.
 """
 
-from __future__ import annotations
-
 import torch
 from pydantic import Field
 from torch import Tensor

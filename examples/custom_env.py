@@ -8,8 +8,6 @@ The agent starts in the middle of a corridor. The reward is 1 at the right end, 
 return of 0.5.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import gymnasium

@@ -6,8 +6,6 @@ It can be any ``torch.nn.Module``. zpala creates it with the shape of an observa
 heads for policy and value.
 """
 
-from __future__ import annotations
-
 import math
 
 from torch import Tensor, nn

@@ -6,8 +6,6 @@ pip install gym numba matplotlib
 zpala launch examples/falling_film.toml -n 1
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import random

@@ -5,8 +5,6 @@
 Start it on every machine. Needs Lightning, and scikit-learn for the images: pip install lightning scikit-learn
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 from typing import Any

@@ -5,8 +5,6 @@
 Start it on every machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 from collections import deque

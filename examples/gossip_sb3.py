@@ -6,8 +6,6 @@ Start it on every machine. Needs stable-baselines3: pip install stable-baselines
 For SAC and TD3, replace model.policy.optimizer by [model.actor.optimizer, model.critic.optimizer].
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 

@@ -5,8 +5,6 @@
 Start it on every machine. The images come with scikit-learn: pip install scikit-learn
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 

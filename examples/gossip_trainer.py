@@ -6,8 +6,6 @@ Start it on every machine. Needs Transformers: pip install 'transformers[torch]'
 With PEFT adapters, only the adapters are averaged.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 from pydoc_data.topics import topics

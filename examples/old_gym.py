@@ -8,8 +8,6 @@ The id is PACKAGE:ID for an environment that is registered in gym or Gymnasium, 
 its arguments.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 from typing import Any

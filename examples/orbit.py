@@ -6,8 +6,6 @@ pip install rebound
 zpala launch -n 1 --env examples/orbit.py:make --num-envs 2 --algorithm ppo --total-env-steps 50000
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

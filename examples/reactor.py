@@ -7,8 +7,6 @@ It is the quick start of pcgym (Bloor et al. 2024, arXiv 2410.22093). The contro
     zpala eval runs/latest --controller examples/reactor.py:PI
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -7,8 +7,6 @@ gets farther away as soon as 80 % of the episodes succeed. Then every move costs
 save it, with a frozen camera.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping
 from typing import Any

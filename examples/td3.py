@@ -4,8 +4,6 @@ zpala launch --algorithm examples/td3.py:TD3 --env Pendulum-v1 --total-env-steps
     --set network.activation=relu
 """
 
-from __future__ import annotations
-
 import torch
 from pydantic import Field
 from torch import Tensor

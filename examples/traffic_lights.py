@@ -5,8 +5,6 @@
 The grid of 4 x 4 intersections and its traffic come with sumo-rl (https://github.com/LucasAlegre/sumo-rl).
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from pathlib import Path

@@ -5,8 +5,6 @@
 The plot and the video are in the run directory.
 """
 
-from __future__ import annotations
-
 import argparse
 
 import zpala

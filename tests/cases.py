@@ -1,7 +1,5 @@
 """Divides the cases of a parametrised test between ``make test`` and ``make test-all``."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import pytest

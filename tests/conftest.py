@@ -1,7 +1,5 @@
 """Every test: one torch thread, and no thread left behind. Only ``pytest -m cuda`` sees a GPU."""
 
-from __future__ import annotations
-
 import gc
 import math
 import os

@@ -1,7 +1,5 @@
 """Runs other programs than zpala in a ``ChildProcess``. The child imports this module, so it imports nothing slow."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """``import zpala``: a script trains, loads the policy and evaluates it."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import os

@@ -1,7 +1,5 @@
 """The classes of errors, and the descriptions of exit statuses."""
 
-from __future__ import annotations
-
 import pickle
 import signal
 

@@ -1,7 +1,5 @@
 """``zpala/__init__.py`` imports a public name when it is first used, and nothing else with it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The version that nodes and machines compare."""
 
-from __future__ import annotations
-
 import runpy
 import shutil
 from pathlib import Path

@@ -1,17 +1,12 @@
 """The time limit of all waits in tests. Child processes import this module, so it imports nothing slow."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 LIMIT_S = 600.0  # It only catches a hang. On a busy machine, a process may get a tenth of a core.
 
 
-def wait_until(condition: Callable[[], T | None], limit_s: float = LIMIT_S) -> T:
+def wait_until[T](condition: Callable[[], T | None], limit_s: float = LIMIT_S) -> T:
     """Returns the first true result of ``condition``. The pauses grow, because some conditions run a command."""
     began = time.monotonic()
     while not (result := condition()):

@@ -1,7 +1,5 @@
 """The entry point of the command ``zpala`` and of ``python -m zpala``."""
 
-from __future__ import annotations
-
 import sys
 from typing import NoReturn
 

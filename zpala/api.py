@@ -1,7 +1,5 @@
 """The functions that ``import zpala`` offers: train an agent, then evaluate, show and use it."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Mapping, Sequence

@@ -3,8 +3,6 @@
 ``zpala/node/callbacks.py`` creates the callbacks of a node and calls them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Protocol

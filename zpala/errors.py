@@ -1,7 +1,5 @@
 """The errors that zpala raises, and the exit statuses of its commands."""
 
-from __future__ import annotations
-
 import difflib
 import signal
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 Each folder declares its settings in a subclass, and ``zpala.config`` combines them.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from pydantic import BaseModel, ConfigDict, ValidatorFunctionWrapHandler, field_validator

@@ -1,7 +1,5 @@
 """Three nodes as threads of one process, over TCP on loopback, with real proxies and simple learners."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence

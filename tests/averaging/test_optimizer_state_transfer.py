@@ -1,7 +1,5 @@
 """The state of optimisers in a process that joins late."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

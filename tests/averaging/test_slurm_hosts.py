@@ -1,7 +1,5 @@
 """``zpala.Gossip(peers="slurm:")`` finds the tasks of its job step."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Processes find each other through PyTorch's store, and trust only current entries with the token's signature."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 import sys

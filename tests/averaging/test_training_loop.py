@@ -1,7 +1,5 @@
 """``zpala.Gossip`` in training loops. Each process of a run is a thread here, with its own sockets."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import multiprocessing
@@ -258,7 +256,7 @@ def test_fused_optimizers_continue_with_a_channels_last_model(tmp_path: Path) ->
     start, images = nn.Conv2d(2, 3, 3), torch.randn(2, 2, 3, 3)
     weights = []
     for averaged in (False, True):
-        model = copy.deepcopy(start).to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        model = copy.deepcopy(start).to(memory_format=torch.channels_last)
         optimizer = torch.optim.Adam(model.parameters(), fused=True)
         for step in range(4):
             if averaged and step == 2:

@@ -1,7 +1,5 @@
 """Snapshots, deltas and states between a model and the proxy's arrays."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -1,7 +1,5 @@
 """The smallest ``AveragedModel``: one vector and its extra state."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from torch import Tensor

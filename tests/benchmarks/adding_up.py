@@ -7,8 +7,6 @@ Each number is one machine's simulators. The speed is compared with that of simu
 machine exceeds alone. Real nodes run on this machine, so their updates share its cores.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import time

@@ -9,8 +9,6 @@ processes (torch.distributed with gloo). The programs and their data stay the sa
 process, and with one process that is killed.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import io

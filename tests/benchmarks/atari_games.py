@@ -12,8 +12,6 @@ Each result is appended to the data file at once, and those that it has are not 
 Ctrl-C or a crash, repeat the command to resume. To use several cores, start the same command several times.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import math

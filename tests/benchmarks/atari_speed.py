@@ -6,8 +6,6 @@
 The machine must do nothing else. All arms have all its cores.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time

@@ -10,8 +10,6 @@ partition that heals, a curriculum that multiplies observations and rewards by 2
 Runs are appended to the data file, and those that it has already are not repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import signal

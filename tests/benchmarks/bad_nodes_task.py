@@ -1,7 +1,5 @@
 """The code that runs inside the nodes of ``bad_nodes``: a small task, its learning rate, and the disturbances."""
 
-from __future__ import annotations
-
 import sys
 import time
 from dataclasses import dataclass

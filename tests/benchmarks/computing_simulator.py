@@ -1,7 +1,5 @@
 """CartPole with steps that keep a core busy."""
 
-from __future__ import annotations
-
 import time
 from typing import Any, SupportsFloat
 

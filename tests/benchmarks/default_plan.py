@@ -7,8 +7,6 @@ it runs only once. Every run appends its result to the ``--data`` file at once. 
 skipped. The levels are low, so that two idle cores should need about 20 minutes in all.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math
@@ -111,7 +109,7 @@ def main() -> None:
                 if select(read_results(options.data), **arm):
                     continue
                 is_default = nodes == planned[name]
-                result = arm | {"is_default": is_default} | train(task, None if is_default else nodes, seed)
+                result: Result = arm | {"is_default": is_default} | train(task, None if is_default else nodes, seed)
                 if not result["plan"].startswith(f"{nodes} node"):
                     raise RuntimeError(f"{name}: the default had {nodes} node(s), and now has {result['plan']}")
                 append_result(options.data, result | {"commit": source_commit()})

@@ -8,8 +8,6 @@ time covers the whole process tree until training ends, including imports. Every
 its result to the ``--data`` file at once. Runs that are already in that file are skipped.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

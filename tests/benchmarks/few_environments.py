@@ -7,8 +7,6 @@ any number, so the env_steps decide the time, and CartPole needs no delay to sta
 the data file, and those that it has are not repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from itertools import product

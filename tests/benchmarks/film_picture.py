@@ -4,8 +4,6 @@ zpala launch examples/falling_film.toml -n 1
 python -m tests.benchmarks.film_picture runs/latest
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from pathlib import Path

@@ -10,8 +10,6 @@ measured window. Each measurement has the numbers of parameters and optimiser st
 equal. The first run takes longer, because it fills zpala's cache of compiled steps.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.metadata
 import json

@@ -8,8 +8,6 @@ Every node's last model then plays new episodes. Runs are appended to the data f
 not repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -7,8 +7,6 @@ The nodes save a checkpoint after every update. Afterwards, some of these play n
 file, and those that it has already are not repeated. The table and the plot show that file.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Runs real nodes on this machine, and reads their metrics."""
 
-from __future__ import annotations
-
 import signal
 import tempfile
 import time

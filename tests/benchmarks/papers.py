@@ -8,8 +8,6 @@
 Each run is one ``zpala launch``, which is printed. After Ctrl-C or a crash, repeat the command to resume.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -8,8 +8,6 @@ minutes per episode. ``outage`` takes 15 minutes. It trains twice, and in one of
 for ten minutes. Both write the output of each command to the given folder, with the time of every line.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

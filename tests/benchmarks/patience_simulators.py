@@ -3,8 +3,6 @@
 They sleep instead of computing, so several commands can run beside each other.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

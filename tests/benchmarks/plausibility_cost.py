@@ -6,8 +6,6 @@ Two runs differ in speed by more than the checks cost. So both nodes of one run 
 times, and the neighbouring periods are compared.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -8,8 +8,6 @@ done in parts. ``--so-far`` shows the runs without training.
 The benchmark prints the training return next to the published one. ``--data`` appends the curve of every run.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

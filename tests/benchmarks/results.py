@@ -1,7 +1,5 @@
 """Reads and writes the data files of the benchmarks, which have one JSON object per line, and their tables."""
 
-from __future__ import annotations
-
 import json
 import re
 import statistics
@@ -65,5 +63,5 @@ def source_commit() -> str:
     try:
         command = ["git", "describe", "--always", "--dirty"]
         return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.strip()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""

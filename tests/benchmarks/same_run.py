@@ -10,8 +10,6 @@ points at which the mean curves of the seeds reach 80 % of one node's final retu
 Runs are appended to the data file, and those that it has already are not repeated. ``--picture`` draws the curves.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Translates the settings of a run into those of stable-baselines3 and SBX, for the benchmarks that compare speeds."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.benchmarks.sb3_learner import Recipe

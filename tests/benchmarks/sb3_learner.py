@@ -6,8 +6,6 @@
 library's own.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import sys

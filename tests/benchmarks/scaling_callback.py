@@ -1,7 +1,5 @@
 """The callback with which ``scaling.py`` overrides the behaviour of its nodes."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -7,8 +7,6 @@ that a node has used until then, which is the time that it would take on a core 
 the process, and any waiting for peers. Results are appended to the data file, and those that it has are not repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import atexit
 import json

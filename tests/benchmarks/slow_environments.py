@@ -3,8 +3,6 @@
 All environments of a node sleep together, once per step.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from pathlib import Path

@@ -9,8 +9,6 @@ nodes keep less than 0.95 of their speed, or the slow node never averages.
 If the machine's load changes between the two runs, compare the shares of time in which the nodes don't wait instead.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

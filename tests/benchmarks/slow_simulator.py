@@ -3,8 +3,6 @@
 Many nodes on one machine then run as fast as if each had a machine of its own.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Measures the speed of a learner from within its process, in the same way for every library."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import re

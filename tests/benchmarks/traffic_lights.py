@@ -10,8 +10,6 @@ start of SUMO. Afterwards, the models and three baseline controls are evaluated 
 has seen. The results go to a JSON file, and the figure to a PNG beside it.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

@@ -6,8 +6,6 @@ RUN_FILE has all settings, also the defaults. After every update, the policy is 
 env_steps. This file does not import zpala, because the time of imports is measured, too.
 """
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from pathlib import Path

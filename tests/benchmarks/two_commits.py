@@ -10,8 +10,6 @@ they meet the same noise, and counts CPU seconds. That suits only tasks without 
 but ``uneven`` and ``sumo``.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

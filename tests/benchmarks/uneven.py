@@ -3,8 +3,6 @@
 It appends one JSON object per run to ``--data``.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Environments whose steps take uneven times, as those of real simulators do. They sleep, so they need no processor."""
 
-from __future__ import annotations
-
 import random
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Fixtures that call ``zpala`` in this process."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Each command checks its input and calls its function."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

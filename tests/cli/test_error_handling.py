@@ -1,7 +1,5 @@
 """A command that fails or doesn't exist ends with one paragraph and an exit status."""
 
-from __future__ import annotations
-
 import errno
 import tempfile
 from pathlib import Path

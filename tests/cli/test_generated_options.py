@@ -1,7 +1,5 @@
 """Options become settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

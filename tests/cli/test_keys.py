@@ -1,7 +1,5 @@
 """``zpala keys`` creates and shows keys, and ``zpala token`` creates a token."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

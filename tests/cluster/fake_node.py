@@ -4,8 +4,6 @@ The plan is the file plan.json beside the run directory: node name -> what to do
 The pipe "ready" beside it joins two nodes.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import multiprocessing

@@ -7,8 +7,6 @@ Connections are lost, nodes are killed or hang, machines restart, the launcher i
 Files are fetched by the real ``copy``.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import random

@@ -1,7 +1,5 @@
 """``zpala dashboard`` and a node's HTTP port, while real nodes train, are stopped and killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """``zpala launch`` with fake nodes: output, shutdown and exit status."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """The display of ``zpala launch``."""
 
-from __future__ import annotations
-
 import io
 import logging
 import re

@@ -1,7 +1,5 @@
 """The reconciler in its simulator, mutants of it, and the rules that the simulator has no faults for."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections import Counter

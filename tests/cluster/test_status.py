@@ -1,7 +1,5 @@
 """``zpala status`` with real nodes and with each kind of problem. A node is a thread with its own sockets here."""
 
-from __future__ import annotations
-
 import io
 import json
 import platform

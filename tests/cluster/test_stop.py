@@ -1,7 +1,5 @@
 """``zpala stop`` with nodes that it can't stop. ``end_to_end/test_resume.py`` has the others."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Writes run files, generates values of settings, and returns the errors of invalid ones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

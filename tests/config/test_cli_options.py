@@ -1,7 +1,5 @@
 """The text of an option becomes the value of its field."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

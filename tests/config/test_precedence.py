@@ -1,7 +1,5 @@
 """Which source wins, and which values another algorithm keeps."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The presets: their sources, and their agreement with the papers."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

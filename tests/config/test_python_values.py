@@ -1,7 +1,5 @@
 """Values of a Python program as settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

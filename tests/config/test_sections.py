@@ -1,7 +1,5 @@
 """The settings themselves: schedules, paths, descriptions, and settings that depend on each other."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 
@@ -59,7 +57,7 @@ def test_a_schedule_of_stable_baselines3_is_noticed(
 @pytest.mark.parametrize(
     ("code", "words"),
     [
-        ("1 / (0.5 - p)", "mine.py:f raised ZeroDivisionError for the progress 0.5: float division by zero"),
+        ("1 / (0.5 - p)", "mine.py:f raised ZeroDivisionError for the progress 0.5: division by zero"),
         ("0.5 - p", "mine.py:f returned -0.01"),
         ("float('nan')", "mine.py:f returned nan for the progress 0, not a finite number of 0 or more"),
         ("None", "mine.py:f raised TypeError for the progress 0"),

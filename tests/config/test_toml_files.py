@@ -1,7 +1,5 @@
 """Run files are read and written without loss."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from pprint import pformat

@@ -1,7 +1,5 @@
 """An unknown name or an invalid value is an error that names its source and its field."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Environments with one mistake each, and one without, for the tests of ``zpala env check``."""
 
-from __future__ import annotations
-
 import ctypes
 import importlib
 import os

@@ -1,7 +1,5 @@
 """``zpala bench``: its arithmetic with given totals, and real measurements, without checking the machine's speed."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """``zpala env check`` reports every kind of mistake, and none for a correct environment."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """``zpala status`` reads the limits of containers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from zpala.diagnostics.machine_check import as_text, examine

@@ -1,7 +1,5 @@
 """A2C with an update that fails the 20th time."""
 
-from __future__ import annotations
-
 from zpala import A2C, Rollout, Statistics
 
 FAILS_AT = 20

@@ -1,7 +1,5 @@
 """CartPole that prints in every way that real simulators do, never with a newline."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A task with a known best return in several spaces, and a wrapper and a network for it. Nodes import them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

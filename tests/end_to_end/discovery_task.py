@@ -1,7 +1,5 @@
 """A task whose goal only one node finds, and schedules with wrong learning rates."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """An environment that fails after some steps, as set by ``--env-arg fault=...``."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

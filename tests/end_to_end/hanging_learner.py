@@ -4,8 +4,6 @@ After SIGUSR2, its next update hangs in the way that FILE names. ``free`` waits 
 that doesn't answer, until another SIGUSR2. ``stop`` stops the whole process, like a paused machine, until SIGCONT.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -1,7 +1,5 @@
 """The command ``zpala`` with a pretended CUDA device. Child processes don't have it, so ``launch`` can't use it."""
 
-from __future__ import annotations
-
 import gc
 
 import pytest

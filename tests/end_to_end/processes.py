@@ -1,7 +1,5 @@
 """Starts and ends real ``zpala`` processes for tests, and waits for their output."""
 
-from __future__ import annotations
-
 import os
 import re
 import select
@@ -225,5 +223,5 @@ def alive(pid: int) -> bool:
     """Is there such a process, and is it no zombie?"""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False

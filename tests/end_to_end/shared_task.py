@@ -1,7 +1,5 @@
 """Simulators whose observations identify each step, and algorithms that save their batches. Nodes import them."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -3,8 +3,6 @@
 Each waits until ``nodes`` processes have left a file in ``folder``, so empty that folder before the next attempt.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

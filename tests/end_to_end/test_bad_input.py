@@ -1,7 +1,5 @@
 """Invalid input gives one paragraph with place, problem and fix, and an exit status; nothing is started or written."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import socket

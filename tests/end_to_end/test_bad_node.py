@@ -1,7 +1,5 @@
 """A real node with a fault is outvoted, and one that makes a discovery is not."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Real nodes with callbacks of the user."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -4,8 +4,6 @@ The simulators and the algorithms keep their own records (``traced_task.py``, ``
 waits for entries in these, so a slow machine only makes it longer.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import signal

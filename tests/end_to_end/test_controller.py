@@ -1,7 +1,5 @@
 """A run of two nodes with workers corrects a controller, resumes, and gives its steps to the next run."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

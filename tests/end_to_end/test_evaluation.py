@@ -1,7 +1,5 @@
 """Real nodes that evaluate their model while they train."""
 
-from __future__ import annotations
-
 import os
 import signal
 

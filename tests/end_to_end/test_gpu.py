@@ -1,7 +1,5 @@
 """Whole runs on a pretended CUDA device, and with ``make test-gpu`` on a real one."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from dataclasses import dataclass

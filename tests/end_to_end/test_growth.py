@@ -1,7 +1,5 @@
 """Nodes that are appended to hosts.txt during a run join it without a restart of the others."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Real nodes that start from the weights of an earlier run, and keep a part of them."""
 
-from __future__ import annotations
-
 import shutil
 
 import numpy as np

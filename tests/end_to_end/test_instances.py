@@ -1,7 +1,5 @@
 """A simulator that holds a port until its process ends, in a run with two nodes and evaluations."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real nodes with keys: they connect, unknown keys are rejected, and errors can be corrected during the run."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from pathlib import Path

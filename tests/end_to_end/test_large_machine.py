@@ -1,7 +1,5 @@
 """Real nodes on a machine that pretends to have many cores."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

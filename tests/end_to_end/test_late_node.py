@@ -1,7 +1,5 @@
 """A node that starts after the others copies their state and ends with them."""
 
-from __future__ import annotations
-
 import re
 import signal
 

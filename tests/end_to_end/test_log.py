@@ -1,7 +1,5 @@
 """Real nodes lose no simulated step and repeat none, whatever ends them. The simulators keep their own ledger."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import time

@@ -1,7 +1,5 @@
 """``zpala launch --peers`` on machines with a real sshd, see ``tests.faults.machines``."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

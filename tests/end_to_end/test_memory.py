@@ -1,7 +1,5 @@
 """A node whose memory exceeds the limit stops with a checkpoint."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

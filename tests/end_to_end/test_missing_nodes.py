@@ -1,7 +1,5 @@
 """Real nodes of a star whose hub is missing."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

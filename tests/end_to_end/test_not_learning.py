@@ -1,7 +1,5 @@
 """Real nodes whose task can't be learned."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.end_to_end.processes import Processes

@@ -1,7 +1,5 @@
 """On machines with separate disks, the run directory of any one node is enough."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -1,7 +1,5 @@
 """The output of environments is separate from zpala's in every command that runs them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

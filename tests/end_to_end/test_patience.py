@@ -1,7 +1,5 @@
 """Real nodes whose simulator is slow to start, or away."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -3,8 +3,6 @@
 The length of its wait depends on the machine's load, so ``tests/gossip/test_staleness.py`` checks that in virtual time.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

@@ -1,7 +1,5 @@
 """``zpala launch --ray`` on a real Ray cluster, whose machines have their own networks and disks."""
 
-from __future__ import annotations
-
 import importlib.util
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Real nodes that find each other through the rendezvous, without a scheduler."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import time

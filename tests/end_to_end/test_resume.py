@@ -1,7 +1,5 @@
 """Real nodes that are stopped or killed and resumed: the whole state of one node, a shared budget with several."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import signal

@@ -1,7 +1,5 @@
 """Real nodes with a slow simulator make the updates of one machine."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections import Counter

@@ -1,7 +1,5 @@
 """The preset ``sac-simulator`` learns the same, whatever the units of a simulator."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

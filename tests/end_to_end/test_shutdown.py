@@ -1,7 +1,5 @@
 """All ways in which a run ends early: exit status, files, and the other nodes."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Algorithms learn with every pair of spaces, networks and wrappers, and their policies act alike everywhere."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import json

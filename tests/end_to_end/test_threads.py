@@ -1,7 +1,5 @@
 """A node uses the cores of its machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

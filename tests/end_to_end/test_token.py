@@ -1,7 +1,5 @@
 """Real nodes with a token and a plain hosts.txt."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Real nodes under the real torchrun, and under other programs that say how many processes they have started."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Two hosts with different addresses, made of network namespaces, average over real interfaces."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Two processes that were started with the same command form one run."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

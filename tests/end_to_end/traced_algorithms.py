@@ -1,7 +1,5 @@
 """Thin subclasses of the algorithms, which write down the steps of ``traced_task.py`` from which they learn."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Observations are random, so a checksum identifies a step wherever it travels.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

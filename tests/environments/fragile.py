@@ -1,7 +1,5 @@
 """Simulators that crash at a chosen moment. Files count the instances and faults, so that workers can take part."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """Started pools for tests. A fixture in conftest.py closes them after each test."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

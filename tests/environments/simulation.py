@@ -4,8 +4,6 @@ An actor carries out a whole request at once, and records how long each call wou
 pool then sees these calls pass as the clock advances, and gets the reply after the last one.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter, defaultdict, deque

@@ -1,7 +1,5 @@
 """A tank whose level follows a random target, and controllers for it. Tests also copy this file as a user's."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import gymnasium

@@ -1,7 +1,5 @@
 """``environment.action_memory``: training and a loaded policy see the same averages of past actions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Conversion of actions from the rollout for the simulator, for every action space."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Actor threads: their slots of the rollout, their timing, and their errors."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Atari games: their steps, lost lives and time limits, compared with a plain emulator."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``EnvironmentPool.set_args`` changes attributes of environments and wrappers at the next reset of each."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``environment.max_episode_steps`` limits the episodes of every kind of environment."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

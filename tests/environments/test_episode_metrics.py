@@ -1,7 +1,5 @@
 """Numbers in ``info`` at the end of an episode are metrics, from every kind of environment."""
 
-from __future__ import annotations
-
 import logging
 import math
 from typing import Any

@@ -1,7 +1,5 @@
 """The pool's steps and episodes equal the simulators' own ledger, whatever fails and whenever."""
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """``zpala.LoopEnv``, mostly with REBOUND, a solver in C that owns its loop."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Vector environments and single environments write the same kind of rollout."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Simulations with many agents: each possible agent is a slot."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

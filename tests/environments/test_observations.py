@@ -1,7 +1,5 @@
 """Observations with several parts are stored correctly in one row of bytes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import gymnasium

@@ -1,7 +1,5 @@
 """A factory of a vector environment must take ``num_envs`` and obey it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import gymnasium

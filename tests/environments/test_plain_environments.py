@@ -1,7 +1,5 @@
 """Environments with unusual return values are stored correctly, or rejected with a fix."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

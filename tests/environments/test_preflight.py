@@ -1,7 +1,5 @@
 """The decision of ``workers = "auto"``, and the identities of instances."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Simulators that crash or hang in real threads and processes. ``test_ledger.py`` uses a simulated clock."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The user's controller beside its simulators: its state, its observations, and its mistakes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

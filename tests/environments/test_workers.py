@@ -1,7 +1,5 @@
 """``environment.workers``: the same steps in other processes."""
 
-from __future__ import annotations
-
 import warnings
 from typing import Any
 

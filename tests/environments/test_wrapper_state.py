@@ -1,7 +1,5 @@
 """Running statistics of wrappers survive when environments are created again, however the wrapper was named."""
 
-from __future__ import annotations
-
 import json
 from collections import OrderedDict
 from types import SimpleNamespace

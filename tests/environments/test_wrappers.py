@@ -1,7 +1,5 @@
 """``environment.wrappers``: read from text, applied in order, and left out of reported returns."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import gymnasium

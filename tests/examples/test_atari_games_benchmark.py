@@ -1,7 +1,5 @@
 """The benchmark that compares the preset ``pala`` with published learners."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

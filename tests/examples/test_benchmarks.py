@@ -1,7 +1,5 @@
 """Runs the benchmarks for a short time, without checking speeds."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import re
@@ -147,7 +145,7 @@ def test_a_run_of_the_scaling_benchmark_evaluates_its_checkpoints(
 def test_the_speed_up_counts_only_the_last_timings_on_an_idle_machine() -> None:
     run: Result = {"kind": "run", "game": "G", "learner": "a2c", "env_steps": 600}
     one = run | {"name": "G-1", "nodes": 1, "curve": [[300, 10.0, 0.0], [600, 30.0, 0.0]]}
-    many = run | {"name": "G-16", "nodes": 16, "curve": [[40, 20.0, 0.0], [60, 40.0, 0.0]]}
+    many: Result = run | {"name": "G-16", "nodes": 16, "curve": [[40, 20.0, 0.0], [60, 40.0, 0.0]]}
     timing: Result = {"kind": "timing", "name": "G-1", "env_steps_per_s": 100.0, "cpu_share": 1.0}
     results = [one, many, timing, timing | {"name": "G-16", "env_steps_per_s": 10.0, "cpu_share": 0.2}]
     assert scaling.speed_ups(results, many) == ["12.0", ""]

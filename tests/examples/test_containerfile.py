@@ -1,7 +1,5 @@
 """The image of the examples has all files of the package."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

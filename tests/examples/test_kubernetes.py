@@ -1,7 +1,5 @@
 """The parts of examples/kubernetes fit each other and zpala. ``tests.soak.kubernetes`` applies them to a cluster."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

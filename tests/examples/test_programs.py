@@ -1,7 +1,5 @@
 """The programs and the hosts file of examples/ work, with small budgets."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Their parts have quick tests of their own.
 """
 
-from __future__ import annotations
-
 import pytest
 import torch
 

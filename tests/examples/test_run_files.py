@@ -1,7 +1,5 @@
 """The run files of examples/ work with small budgets: all nodes finish, and eval reads the results."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Every shipped topology file for every size from 1 to 20, run as a user's file would be, apart from the loader."""
 
-from __future__ import annotations
-
 import ast
 import runpy
 from collections.abc import Callable

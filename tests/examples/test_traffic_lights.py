@@ -1,7 +1,5 @@
 """The traffic lights of examples/ are a correct PettingZoo environment, and their waiting time is that of SUMO."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing

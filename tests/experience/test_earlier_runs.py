@@ -1,7 +1,5 @@
 """``--steps-from``: the steps of earlier runs in a new run's log, and the logs that are refused."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

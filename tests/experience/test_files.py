@@ -1,7 +1,5 @@
 """The files of a log keep their steps through kills, damage and full disks, and stay within their limit."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """The decisions of one node about its rounds, from hand-made steps and views."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

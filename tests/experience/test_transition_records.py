@@ -3,8 +3,6 @@
 ``node/test_collectors.py`` checks that they arrive unchanged.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait

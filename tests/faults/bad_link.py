@@ -1,7 +1,5 @@
 """A TCP proxy that delays data, flips a bit, or resets the connection."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -5,8 +5,6 @@ keys and settings from its usual places. The machines can't see the desk's files
 connect to the port of the nodes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

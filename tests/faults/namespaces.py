@@ -6,8 +6,6 @@ Nothing outside the two namespaces is changed, and the context manager deletes t
 run deletes its namespaces.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import itertools
@@ -19,7 +17,7 @@ import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from tests.waiting import LIMIT_S
 
@@ -28,8 +26,6 @@ _NAME: Final = re.compile(r"zpala(\d+)[a-z]\d*")  # the group is the process id 
 _numbers: Final = itertools.count()
 _NOBODY: Final = "02:00:00:00:00:99"  # an Ethernet address that neither host has
 _CLONE_NEWNET: Final = 0x40000000
-
-T = TypeVar("T")
 
 
 def run(*command: str) -> str:
@@ -66,7 +62,7 @@ class Host:
         self.address = address
         self.command = ("ip", "netns", "exec", name)
 
-    def inside(self, make: Callable[[], T]) -> T:
+    def inside[T](self, make: Callable[[], T]) -> T:
         """Calls ``make`` in a thread inside the host's namespace, and returns its result.
 
         Sockets created there stay in the namespace.

@@ -5,8 +5,6 @@
 has a timeout, and a missing message raises AssertionError.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import struct

@@ -1,7 +1,5 @@
 """The simulated cable between two namespaces works and fails as requested."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Each side sends a greeting of 64 bytes, followed by frames. A frame consists of 
 size takes one byte, or eight bytes (big-endian) if the flag LONG is set.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

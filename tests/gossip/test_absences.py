@@ -1,7 +1,5 @@
 """The last known cause of an absent peer, as the log, the status and the last view give it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.cluster import VirtualCluster, causes

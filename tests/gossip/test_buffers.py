@@ -1,7 +1,5 @@
 """BufferPool: a buffer is free without a holder."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Encoding and decoding of every message, limits of fields and frames, and invalid input."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from typing import Any, get_args

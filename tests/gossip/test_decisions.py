@@ -1,7 +1,5 @@
 """A callback on one node updates the environment's arguments, and all nodes end with the same ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.cluster import VirtualCluster, ring

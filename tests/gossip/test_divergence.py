@@ -1,7 +1,5 @@
 """Nodes whose parameters have diverged copy one of the others."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

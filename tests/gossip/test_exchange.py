@@ -1,7 +1,5 @@
 """In an exchange, both nodes add their half or neither does, unless a connection ends in the last moment."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A node's updates pace its exchanges, if the run's batch grows with its nodes."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

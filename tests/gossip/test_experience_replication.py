@@ -2,8 +2,6 @@
 directly.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Whole clusters count their live nodes and their steps, with any timeout and after any number of restarts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

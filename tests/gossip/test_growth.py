@@ -1,7 +1,5 @@
 """hosts.txt grows during a run, in one copy after the other, without restarts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

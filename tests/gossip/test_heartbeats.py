@@ -1,7 +1,5 @@
 """Heartbeats pass on counters and liveness correctly if messages are lost, repeated or reordered."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 

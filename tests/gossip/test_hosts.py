@@ -1,7 +1,5 @@
 """hosts.txt: every form of a line, the digest, and an error with line and fix for each mistake."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 

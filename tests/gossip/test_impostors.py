@@ -1,7 +1,5 @@
 """With keys in hosts.txt, only the owner of a line's key can send messages as this line."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The measurements that the plausibility rule compares."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Liveness, progress and incarnations of peers, also after a pause of this node."""
 
-from __future__ import annotations
-
 import pytest
 
 from zpala.gossip.failure_detector import FailureDetector

@@ -1,7 +1,5 @@
 """The arithmetic of averaging against float64 references, its exact symmetry and its checks, without BLAS threads."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

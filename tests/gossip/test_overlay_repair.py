@@ -1,7 +1,5 @@
 """The rule that repairs the overlay around missing nodes, and the connections that follow from it."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

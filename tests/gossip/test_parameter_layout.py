@@ -1,7 +1,5 @@
 """The fingerprint changes with every difference between two layouts."""
 
-from __future__ import annotations
-
 import pytest
 
 from zpala.gossip.parameter_layout import ParameterLayout

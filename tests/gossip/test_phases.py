@@ -1,7 +1,5 @@
 """The table of transitions is complete, and nodes follow it when triggers come late."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

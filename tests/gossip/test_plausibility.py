@@ -1,7 +1,5 @@
 """Faulty nodes are outvoted, outdated models are replaced, and healthy nodes are left alone."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Any

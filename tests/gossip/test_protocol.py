@@ -1,7 +1,5 @@
 """Sessions, restarted nodes and invalid messages, with single protocol objects."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import random

@@ -1,7 +1,5 @@
 """Runs that resume from checkpoints: parameters, counters and joining."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Nodes collect each batch together and all learn from it, and no slow, hanging or dead node blocks the others."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The shadow against sums computed by hand."""
 
-from __future__ import annotations
-
 import random
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The end of a run: all nodes stop together, average until they agree, and leave in limited time."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.cluster import VirtualCluster, distance, full, ring

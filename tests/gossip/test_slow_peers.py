@@ -3,8 +3,6 @@
 One simulated byte stands for a kilobyte, so that models of realistic size are cheap to simulate.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

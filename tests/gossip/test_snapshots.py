@@ -1,7 +1,5 @@
 """Received snapshots are checked by their parameters, without running statistics."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import xxhash

@@ -1,7 +1,5 @@
 """Clusters in which no node is connected to all others: one start, one count, one end."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

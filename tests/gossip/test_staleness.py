@@ -1,7 +1,5 @@
 """``max_staleness``: the rule, the proof that waits end, and peers that a learner must not wait for."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

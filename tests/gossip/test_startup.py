@@ -1,7 +1,5 @@
 """The start of a run: who starts it, and simulated clusters that start in any order."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterable

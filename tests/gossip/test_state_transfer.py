@@ -1,7 +1,5 @@
 """Late and restarted nodes copy a complete, verified state, if necessary from another donor."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``TransitionStore`` behaves like a list of the last steps, and no sequence of chunks makes it grow."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """An algorithm that records the calls of the training loop, with the parameters."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The training state of a node that has neither files nor peers."""
 
-from __future__ import annotations
-
 from zpala.config.sections import Config
 from zpala.experience.strategies.strategy import Strategy
 from zpala.node.callbacks import CallbackRunner

@@ -1,7 +1,5 @@
 """The settings that must be equal on all nodes describe the network that was built."""
 
-from __future__ import annotations
-
 from fnmatch import fnmatch
 from pathlib import Path
 

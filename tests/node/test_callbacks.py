@@ -1,7 +1,5 @@
 """The user's callbacks: creating them, their metrics and states, and errors that name them."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

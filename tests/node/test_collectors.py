@@ -1,7 +1,5 @@
 """At any speeds, every step is learned from once, with the right successor, LSTM state and n-step target."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator
@@ -204,7 +202,7 @@ def test_every_step_is_in_one_rollout_with_its_action_and_results(
             else:
                 envs[3].running.set()
             assert rollout.valid.all()
-            splits += rollout.split.sum()
+            splits += int(rollout.split.sum())
             for (t, n), number, step in steps_of(rollout):
                 seen[number].append(step)
                 check_step(rollout, t, n, envs[number], step)
@@ -257,7 +255,7 @@ def test_an_lstm_remembers_exactly_the_episode_of_each_step() -> None:
     splits = 0
     with running(node):
         for rollout in node.rollouts(12):
-            splits += rollout.split.sum()
+            splits += int(rollout.split.sum())
             learned_values = agent._forward(agent._fixed(rollout)).values.detach().view(rollout.num_steps, -1)
             batch = agent._batch(rollout)
             for (t, n), number, step in steps_of(rollout):

@@ -1,7 +1,5 @@
 """Compiled steps: their results, the decision to compile, and what happens when compiling fails or is interrupted."""
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

@@ -1,7 +1,5 @@
 """Output of a node: text for the user, and log.txt."""
 
-from __future__ import annotations
-
 import logging
 import re
 import sys

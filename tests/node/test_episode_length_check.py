@@ -1,7 +1,5 @@
 """The user hears once if the simulators can finish hardly any episode, and how many would fit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import gymnasium

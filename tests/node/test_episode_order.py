@@ -1,7 +1,5 @@
 """Episodes in the order of their beginning are a fair sample, also while only short ones have ended."""
 
-from __future__ import annotations
-
 import random
 
 from zpala.environments.stepping.episodes import Episode

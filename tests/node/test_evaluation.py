@@ -1,7 +1,5 @@
 """Evaluations during training: one at a time, in a process that can fail or hang, and the best model is kept."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -3,8 +3,6 @@
 ``end_to_end/test_rounds.py`` has real nodes that do.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 import tracemalloc

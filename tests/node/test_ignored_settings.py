@@ -1,7 +1,5 @@
 """A value of the user that has no effect gets one warning; values of presets and defaults get none."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A new run from the weights of an earlier one: the parts that it takes, and errors for those that don't fit."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The training loop with real actors and proxies tells the algorithm when its parameters were replaced."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence

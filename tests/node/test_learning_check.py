@@ -1,7 +1,5 @@
 """A run that doesn't learn says so once, and other runs stay silent."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import replace

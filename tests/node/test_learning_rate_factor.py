@@ -1,7 +1,5 @@
 """The factor of the learning rate against an example by hand, and against nodes that make random steps."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The plans of machines with 2 to 128 cores."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from functools import cache
 from pathlib import Path

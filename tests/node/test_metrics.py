@@ -1,7 +1,5 @@
 """Rows of metrics against numbers worked out by hand."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from unittest import mock

@@ -1,7 +1,5 @@
 """A2C and n-step Q-learning divide their environments among the nodes, and scale their learning rate."""
 
-from __future__ import annotations
-
 import logging
 from functools import cache
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Presets fit observations for which they were not written, and a flattened image is explained."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 
@@ -60,7 +58,7 @@ def test_pala_updates_its_convolutions(observation: spaces.Space[Any], action: s
     act_everywhere(algorithm, rollout)
     assert learn_from(algorithm, rollout, 1e-3, 0.0).finite
     assert weights
-    assert not any(map(torch.equal, weights, before))
+    assert not any(map(torch.equal, weights, before, strict=True))
 
 
 @pytest.mark.slow

@@ -1,7 +1,5 @@
 """The rendezvous client: how nodes claim ranks, when they count as present, and when they give up."""
 
-from __future__ import annotations
-
 import os
 import queue
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Which checkpoints get the replay buffer, and which buffer a resumed node gets."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Mapping

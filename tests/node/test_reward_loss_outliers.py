@@ -1,7 +1,5 @@
 """The log names an extreme reward and an exploding loss once, with their env_steps, and no ordinary ones."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Which run a command of ``zpala node`` or ``zpala launch`` belongs to."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """What a node says when it resumes from a checkpoint."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Signals and exit statuses of the node's main thread."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The entries of the training state that each source sets, and the extra state of a hostile peer."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Reads the Markdown pages, and finds their code blocks and commands."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

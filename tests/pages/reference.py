@@ -4,8 +4,6 @@
 the pages can be read without building the site.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator

@@ -5,8 +5,6 @@ page for each of these files. A link to a folder, or to a Markdown file outside 
 repository. Broken links stay, so that Zensical reports them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -3,8 +3,6 @@
 A block whose first line is a comment with a file name is saved as that file. All other Python blocks run in one script.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

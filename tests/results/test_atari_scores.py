@@ -1,7 +1,5 @@
 """The human-normalised scores of Atari games, and their summaries in ``zpala eval`` and ``zpala plot``."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The verdict on an agent against the controller, and the plot of their episodes."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

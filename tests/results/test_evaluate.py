@@ -1,7 +1,5 @@
 """``zpala eval``: counting of episodes, the average, distances, and checkpoints that don't match."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

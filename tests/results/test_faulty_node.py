@@ -1,7 +1,5 @@
 """A faulty node's checkpoints stay out of a run's results."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Evaluation, policy, video and export for many agents."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

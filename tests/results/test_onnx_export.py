@@ -1,7 +1,5 @@
 """``zpala export``: the file gives the results of PyTorch, for every kind of observation, action and network."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The output files of plot, video and export."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

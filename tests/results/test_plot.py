@@ -1,7 +1,5 @@
 """``zpala plot``: points, means and speeds against numbers computed by hand; reproducible plots and CSV."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

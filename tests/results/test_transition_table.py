@@ -1,7 +1,5 @@
 """``Run.steps`` has each step once, as the environment saw it."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """``zpala video``: content of the files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Parameters of an untrained network whose actions vary with the observation."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import NDArray
 

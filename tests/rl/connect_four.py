@@ -3,8 +3,6 @@
 zpala launch -n 1 --env tests/rl/connect_four.py:make --algorithm ppo --num-envs 16 --num-steps 64
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import gymnasium

@@ -1,7 +1,5 @@
 """The parts of a node that collect and learn, without peers or files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Games that show a mark and pay for the matching action, with several kinds of spaces."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import gymnasium

@@ -1,7 +1,5 @@
 """PettingZoo environments whose results a test can compute by hand."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -11,8 +11,6 @@
 Graphs are tapes (see ``tape.py``). Streams do nothing, so only a real GPU tests their order.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

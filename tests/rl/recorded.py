@@ -1,7 +1,5 @@
 """Environments that record every transition, for the tests of the replay buffer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple

@@ -1,8 +1,6 @@
 """Rollouts of noise, and agents to act in them."""
 
-from __future__ import annotations
-
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -28,9 +26,6 @@ def spec(shape: tuple[int, ...] = (3,), dtype: str = "float32", num_actions: int
     return EnvironmentSpec("test", shape, np.dtype(dtype), Discrete(num_actions), 1, False, "test")
 
 
-Agent = TypeVar("Agent", bound=Algorithm)
-
-
 def network_of(
     given: EnvironmentSpec, heads: Heads = "actor_critic", *, seed: int = 1, channels_last: bool = False, **config: Any
 ) -> Network:
@@ -43,7 +38,7 @@ def optimizer_of(flat: FlatParameters, name: str = "rmsprop", **settings: Any) -
     return build_optimizer(AlgorithmSettings(num_steps=1, lr=1.0, optimizer=name, **settings), flat)
 
 
-def agent_of(
+def agent_of[Agent: Algorithm](
     kind: type[Agent],
     settings: object,
     given: EnvironmentSpec | None = None,

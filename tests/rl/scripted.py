@@ -1,7 +1,5 @@
 """Environments with given rewards and episode ends, for the tests of rl/."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Environments with given spaces, for tests of supported combinations."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

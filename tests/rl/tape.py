@@ -5,11 +5,9 @@ cannot be recorded, and Python is not asked again in a replay. And it is as care
 all that was computed is spoilt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch._dynamo  # else a dispatch mode imports it within an operation, where its warning becomes an error
@@ -18,8 +16,6 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from zpala.rl.learning.cuda_graphs import CudaRecorder
-
-Result = TypeVar("Result")
 
 
 class Tape(TorchDispatchMode):  # type: ignore[no-untyped-call]
@@ -79,12 +75,12 @@ class TapeRecorder(CudaRecorder):
         self.tapes: list[Tape] = []
         self.warm_ups = self.replays = 0
 
-    def warm_up(self, work: Callable[[], Result]) -> Result:
+    def warm_up[Result](self, work: Callable[[], Result]) -> Result:
         self._spoil()
         self.warm_ups += 1
         return work()
 
-    def record(self, work: Callable[[], Result]) -> Callable[[], Result]:
+    def record[Result](self, work: Callable[[], Result]) -> Callable[[], Result]:
         with self.new_tape() as tape, tape:
             outputs = work()
 

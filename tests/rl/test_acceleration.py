@@ -1,7 +1,5 @@
 """Accelerations don't change results, apart from rounding."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """All algorithms learn on a pretended CUDA device as on the CPU, without mixing devices and without unknown waits."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Gossip averages the parameters of algorithms while they learn, but not their local state."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Action masks: from the environment to the rollout, policies and action values."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

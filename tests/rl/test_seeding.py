@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import itertools
 
 from zpala.rl.seeding import environment_seeds, torch_seed

@@ -1,7 +1,5 @@
 """Fixtures for the tests of run directories."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Results of evaluations, as ``zpala eval --json`` prints them."""
 
-from __future__ import annotations
-
 import json
 
 

@@ -1,7 +1,5 @@
 """Checkpoints: atomic writes, verification, removal of old ones, and full disks."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import json

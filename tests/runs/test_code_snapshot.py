@@ -1,7 +1,5 @@
 """Jobs that start late get the topology of their launch."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

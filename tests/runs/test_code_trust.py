@@ -1,7 +1,5 @@
 """Stored settings run code only if the command names it, this user has trained with it, or with ``--trust``."""
 
-from __future__ import annotations
-
 import pickle
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Run directories: layout, conflicts, atomic files."""
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

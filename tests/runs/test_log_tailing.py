@@ -1,7 +1,5 @@
 """Reading the files of a node while they grow."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The manifest of a run: its revisions, and what its readers make of changed settings, spaces and code."""
 
-from __future__ import annotations
-
 import math
 import re
 from datetime import date

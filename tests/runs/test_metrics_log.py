@@ -1,7 +1,5 @@
 """Rows of metrics: files, TensorBoard, console lines, and full disks."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

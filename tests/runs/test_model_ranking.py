@@ -1,7 +1,5 @@
 """Which of two evaluations is better, with and without crashes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What the directory of a node says about it."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import platform

@@ -1,7 +1,5 @@
 """``run.wandb`` uploads the rows of a node to Weights & Biases; tested without a network."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -5,8 +5,6 @@ python -m tests.sim --seeds 5000 --nodes 6-12 --limit 3600   # an hour
 python -m tests.sim --logs --seeds 2000 --limit 3600         # short runs of 3 to 5 nodes that share their steps
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -11,8 +11,6 @@ rewards, which cause a long step. All nodes must be told, and the finder must ne
 The table shows by fault and size how many seeds caught it, and the healthy nodes' largest error in steps of one update.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import statistics
@@ -112,7 +110,7 @@ class TrackingLearner(Learner):
         self.version += 1
         self.magnitudes = Magnitudes(learning_rate=RATE * self._factor("learning rate", "all rates rise"))
         seen = Extremes(reward=self._factor("rewards", "discovery"), observation=self._factor("observations"))
-        self.extremes = Extremes._make(map(max, self.extremes, seen))
+        self.extremes = Extremes._make(map(max, self.extremes, seen, strict=True))
         if self.fault in ("one step", "one weight", "discovery"):
             self.fault = "none"
 

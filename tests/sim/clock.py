@@ -1,7 +1,5 @@
 """A virtual clock that runs scheduled calls in time order. Calls with equal times run in the order of scheduling."""
 
-from __future__ import annotations
-
 import functools
 import heapq
 import itertools

@@ -1,7 +1,5 @@
 """N simulated nodes on one clock and one network, with faults and checks."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterable, Sequence

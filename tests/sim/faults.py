@@ -4,8 +4,6 @@ A fault is a function of the cluster and a random generator. It schedules its ow
 trace, or None if it is not possible now.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Callable

@@ -9,8 +9,6 @@ no confirmation or died. At every instant
 and an exchange may be applied on only one side for a limited time.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from typing import Any

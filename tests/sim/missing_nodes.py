@@ -7,8 +7,6 @@ and be connected exactly as the rule says. In half of the seeds, the missing nod
 return with them. At last all nodes must end at one budget. Without faults, no model may ever travel outside the graph.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import math

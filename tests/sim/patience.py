@@ -8,8 +8,6 @@ The time counts from the arrival of the last progress, which a partition can del
 its timers. For a peer that has loaded a state, the time counts from the end of that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from tests.sim.ledger import Process

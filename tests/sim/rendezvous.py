@@ -16,8 +16,6 @@ another machine. The checks are:
 A firewall isolates single processes here. The rendezvous doesn't detect two groups that can't reach each other.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import random

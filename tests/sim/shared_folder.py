@@ -1,7 +1,5 @@
 """Simulates a run directory on NFS: exclusive creation is atomic, and all other changes become visible late."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from pathlib import Path

@@ -8,8 +8,6 @@ If the nodes share their steps, the simulators stop before that end. Then every 
 survived, and every node must learn from its whole batches. ``step_ledger`` checks that no step counts twice.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import traceback

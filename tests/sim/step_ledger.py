@@ -4,8 +4,6 @@ The steps are numbered in the order in which they were made. A model's *lineage*
 really learned from, through all state transfers and checkpoints. The ledger never reads positions, lengths or offsets.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence

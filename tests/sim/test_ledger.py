@@ -1,7 +1,5 @@
 """The ledger against sums computed by hand, with and without violations."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

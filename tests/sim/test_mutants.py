@@ -1,7 +1,5 @@
 """The checks of the simulation detect protocols with one broken rule."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The virtual network and clock: order, loss, blocked directions, pauses."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Limits on the time that a node waits for a hanging learner."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.patience import MAIL_S, Patience

@@ -1,7 +1,5 @@
 """The rendezvous through a shared folder in its simulation, and mutants of it that the simulation must catch."""
 
-from __future__ import annotations
-
 import inspect
 import textwrap
 from collections import Counter

@@ -1,7 +1,5 @@
 """Simulations of whole runs are reproducible, include every class of faults, and report violations."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Kills a process repeatedly while it writes checkpoints; one must always be readable. ``--kills N``, default 200."""
 
-from __future__ import annotations
-
 import argparse
 import random
 import signal

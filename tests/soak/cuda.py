@@ -19,8 +19,6 @@ The exit status is 1 if a check failed, 2 if the checks ran on the CPU, and 0 ot
 and the parts that were skipped for lack of time. Neither counts as a failure.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """The timings of ``tests.soak.cuda``. On the CPU they use small sizes, and only show that the code runs."""
 
-from __future__ import annotations
-
 import os
 import statistics
 import time

@@ -8,8 +8,6 @@ other hosts, and fit its width. axe-core must find no serious problem at two wid
 prints the size of the page and saves screenshots. The exit status is 1 if a check failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import signal

@@ -8,8 +8,6 @@ The script prints the table of examples/docs/reference/environments.md, or only 
 It reports and skips missing packages. ``python -m`` fails here, because jssenv installs its own package ``tests``.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shlex
@@ -33,8 +31,8 @@ ENVIRONMENTS = (
         "--env-arg id=ALE/Pong-v5 --env-arg obs_type=ram --set network.normalize_observations=true",
     ),
     ('"gymnasium[mujoco]" "mujoco<3.4"', "mujoco", "HalfCheetah-v5", ""),
-    ("box2d pygame-ce", "Box2D", "LunarLander-v3", ""),
-    ("box2d pygame-ce", "Box2D", "CarRacing-v3", ""),
+    ("box2d-py pygame-ce", "Box2D", "LunarLander-v3", ""),
+    ("box2d-py pygame-ce", "Box2D", "CarRacing-v3", ""),
     ("flappy-bird-gymnasium", "flappy_bird_gymnasium", "flappy_bird_gymnasium:FlappyBird-v0", ""),
     ("gym-anytrading", "gym_anytrading", "gym_anytrading:stocks-v0", "--set network.normalize_observations=true"),
     (

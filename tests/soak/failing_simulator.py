@@ -1,7 +1,5 @@
 """The simulator of ``simulators.py``: it sleeps, starts a program, and fails about once a minute."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

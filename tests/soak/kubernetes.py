@@ -16,8 +16,6 @@ of examples/kubernetes. The test checks these conditions:
 ``kubernetes_images.py`` says how the image differs from a user's. A second machine and GPUs are not tested.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -5,8 +5,6 @@ their own network, mounts, process table and control groups, and can't reach ano
 so only headless Services work.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import resource

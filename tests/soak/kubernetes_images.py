@@ -6,8 +6,6 @@ So pip installs only zpala, and PyTorch is never copied. This doesn't test the r
 dependencies.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shutil

@@ -16,8 +16,6 @@ The test checks these conditions after every fault:
 It prints the measurements and violations as one JSON document. The exit status is 1 if there is a violation.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -5,8 +5,6 @@ python -m tests.soak.machines start      # seconds to the first update of 16 mac
 python -m tests.soak.machines clear      # without keys, the search in a capture finds parameters
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import tempfile

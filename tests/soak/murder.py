@@ -19,8 +19,6 @@ is one step per ``--step-ms``. ``throughput`` is the share of that rate that the
 until the last node is back. ``calm`` is the share in the minute before the faults.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

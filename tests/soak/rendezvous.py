@@ -7,8 +7,6 @@ The processes only register and connect. With ``--late``, a process sees another
 could first have.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import sys

@@ -4,8 +4,6 @@ A first session of pytest runs all tests once, and records which of them use suc
 session with only those tests. Half of the rounds run beside two busy loops. The exit status is 1 if a test has failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -10,8 +10,6 @@ The nominal rate is one step per ``STEP_S`` for every instance. A hang costs ``T
 start of a worker.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -13,8 +13,6 @@ killed, a machine goes down, and for a minute the rival takes the whole cluster.
 follow, for comparison.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -1,7 +1,5 @@
 """A program that prints too much, for the tests of the files that store a process's output."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Functions for the children of ``test_child_process.py``. Without PyTorch, a new interpreter starts quickly."""
 
-from __future__ import annotations
-
 import ctypes
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Cores that a container or a batch job may use."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

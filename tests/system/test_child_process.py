@@ -1,7 +1,5 @@
 """``ChildProcess`` with each start method: what a child inherits, and that no process of its group is left."""
 
-from __future__ import annotations
-
 import multiprocessing
 import signal
 import subprocess

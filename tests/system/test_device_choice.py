@@ -1,7 +1,5 @@
 """A GPU is used only after a test kernel has run on it."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Environments that change settings of the process don't affect zpala."""
 
-from __future__ import annotations
-
 import os
 import signal
 import warnings

@@ -1,7 +1,5 @@
 """Available and used memory, with the limits of control groups, and the node's own limit."""
 
-from __future__ import annotations
-
 import itertools
 import mmap
 import os

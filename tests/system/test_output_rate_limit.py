@@ -1,7 +1,5 @@
 """Splitting the output of a process into lines, and limiting it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.waiting import wait_until

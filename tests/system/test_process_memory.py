@@ -1,7 +1,5 @@
 """The memory of real child processes, their forks and their daemons."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Settings of a node's process."""
 
-from __future__ import annotations
-
 import pytest
 
 from zpala.system.process_tuning import keep_freed_memory

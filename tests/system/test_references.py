@@ -1,7 +1,5 @@
 """The strings by which settings refer to code."""
 
-from __future__ import annotations
-
 import pytest
 
 from zpala.system.user_code.references import CodeReference

@@ -1,7 +1,5 @@
 """What a process takes from the variables of its Slurm job."""
 
-from __future__ import annotations
-
 import pytest
 
 from zpala.system.cgroups import available_cores

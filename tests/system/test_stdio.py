@@ -1,7 +1,5 @@
 """Only zpala writes to a process's stdout, whatever other code does to the standard streams."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What commands print on terminals of any width, and without one."""
 
-from __future__ import annotations
-
 import io
 import sys
 

@@ -1,7 +1,5 @@
 """A worker reports its start, stops on request, and passes its first exception on."""
 
-from __future__ import annotations
-
 import threading
 import time
 

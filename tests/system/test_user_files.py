@@ -1,7 +1,5 @@
 """The user's files: encodings, imports of neighbouring modules, and spawned workers."""
 
-from __future__ import annotations
-
 import multiprocessing
 import sys
 import time

@@ -1,7 +1,5 @@
 """Names of functions and classes: those of files and installed modules, and those that are stored by value."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import sys

@@ -1,7 +1,5 @@
 """Strings such as ``path/to/file.py:Class(1)`` are split into their parts."""
 
-from __future__ import annotations
-
 import pytest
 
 from zpala.system.user_code.references import CodeReference

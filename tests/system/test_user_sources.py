@@ -1,7 +1,5 @@
 """The user's source files behind a name, and their checksums."""
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Notices and reminders during a long wait."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

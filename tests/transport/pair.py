@@ -1,7 +1,5 @@
 """Two nodes as threads with real protocols, proxies and sockets; the test plays the learners."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

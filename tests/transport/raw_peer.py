@@ -1,7 +1,5 @@
 """A third peer with raw sockets that joins two regular nodes, so that tests can send invalid messages."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

@@ -1,7 +1,5 @@
 """With keys, only known keys connect; others are logged and don't disturb the nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import socket

@@ -1,7 +1,5 @@
 """Two proxies with delayed, damaged or broken connections lose at most single exchanges, and keep the mean."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Callable, Iterator

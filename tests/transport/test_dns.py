@@ -1,7 +1,5 @@
 """Resolving numeric addresses, names and unknown names."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable

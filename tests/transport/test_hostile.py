@@ -3,8 +3,6 @@
 ``FUZZ_FRAMES`` in the environment sets how many damaged frames are sent (1000 by default).
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """hosts.txt during a run: valid changes are applied, invalid ones logged and ignored."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

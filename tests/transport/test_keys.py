@@ -1,7 +1,5 @@
 """Secret key files: permissions, content, and the public key."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A HELLO waits for its connection, other messages are lost without one, and failed connections are replaced."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """``--peers`` without a file: a rendezvous in the run directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Two nodes as threads start, average, transfer a state, finish and leave."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

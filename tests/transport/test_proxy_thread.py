@@ -1,7 +1,5 @@
 """The proxy converts messages, calls and time into events of the protocol, and its actions into messages."""
 
-from __future__ import annotations
-
 import errno
 import math
 import queue

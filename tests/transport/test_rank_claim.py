@@ -1,7 +1,5 @@
 """Finding and claiming this machine's line of hosts.txt, with several processes and with errors."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Socket options, exclusive ports, and the behaviour of libzmq that zpala relies on."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The token: its format, where it is found, and whom it admits."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 

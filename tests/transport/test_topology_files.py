@@ -1,7 +1,5 @@
 """Loading and validating graphs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import networkx

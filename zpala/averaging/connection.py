@@ -8,8 +8,6 @@ the learner waits. ``TransferBufferCopier`` copies to and from the model, and ``
 the proxy, and to *capture* is to copy the model's state for a state transfer to another node.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import secrets

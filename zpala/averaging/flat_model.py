@@ -1,7 +1,5 @@
 """The parameters of any PyTorch model as one vector, which ``zpala.Gossip`` averages."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -4,8 +4,6 @@ Copying or averaging a model is then one operation. Nodes (``FlatParameters``) a
 (``FlatModel``) share this layout. The module needs only PyTorch, so ``rl/`` may import it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The interface through which a ``GossipConnection`` reads and changes a model."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol
 

@@ -6,8 +6,6 @@ dummy step also reveals optimisers that keep a part of their state in the parame
 can't be copied, because they hold the learning rate, which local schedulers control.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ exchange. If the two models are equal, so are seeds and data. The first step can
 same for all gradients.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -4,8 +4,6 @@ A user's training loop has no run directory for a rendezvous, and shards its dat
 and world size. zpala's own nodes don't use this module.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Defines ``zpala.Gossip``, which averages the model of any training loop across machines."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

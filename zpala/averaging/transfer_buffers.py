@@ -4,8 +4,6 @@ This module runs in the learner thread. An array belongs to one thread at a time
 ``gossip.events`` has the ownership rules.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The threads of a ``GossipConnection``: the proxy with its protocol, and the watcher of hosts.txt."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass

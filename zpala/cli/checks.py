@@ -1,7 +1,5 @@
 """The commands that prepare a run: ``bench``, ``env`` and ``config``."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -4,8 +4,6 @@ A command is a function in one of the files beside this one. It turns its option
 calls one function, and imports slow modules only when it runs. Its docstring is its ``--help``.
 """
 
-from __future__ import annotations
-
 import sys
 import textwrap
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Turns a failed or unknown command into a message and an exit status."""
 
-from __future__ import annotations
-
 import errno
 import os
 import traceback
@@ -69,7 +67,7 @@ class ErrorReportingCommand(TyperCommand):
         os.environ.setdefault("SDL_NO_SIGNAL_HANDLERS", "1")  # Otherwise pygame ignores SIGTERM.
         try:
             return super().invoke(ctx)
-        except (typer.Exit, typer.Abort, typer.BadParameter):
+        except typer.Exit, typer.Abort, typer.BadParameter:
             raise
         except Error as error:
             print_error(f"zpala: {error}")

@@ -1,7 +1,5 @@
 """Generates the command-line options that set settings, such as ``--lr`` and ``--set``."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Mapping

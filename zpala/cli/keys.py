@@ -1,7 +1,5 @@
 """``zpala token`` creates a token. ``zpala keys`` creates key pairs and prints public keys, but never secret keys."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

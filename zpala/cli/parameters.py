@@ -1,7 +1,5 @@
 """The arguments and options that commands in several files share."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Annotated

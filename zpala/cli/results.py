@@ -1,7 +1,5 @@
 """The commands that use a trained run: ``eval``, ``plot``, ``video`` and ``export``."""
 
-from __future__ import annotations
-
 import shlex
 from enum import StrEnum
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The commands that watch and stop nodes: ``status``, ``stop`` and ``dashboard``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path

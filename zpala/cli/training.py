@@ -1,7 +1,5 @@
 """The commands that train: ``node`` and ``launch``."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -4,15 +4,13 @@ Each thread makes one call at a time to its node's backend: it performs an actio
 the command's own thread updates the observed state and calls ``reconcile``.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 import time
 from collections.abc import Callable, Container, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from zpala.cluster.reconciler import (
     NodeAction,
@@ -30,9 +28,6 @@ from zpala.gossip.hosts import Host
 TICK_S = 0.25  # usual pause between two calls of ``reconcile``
 RETRY_S = 3.0  # pause between two attempts to connect
 REFUSED_RETRY_S = 180.0  # pause after a refused login; many machines ban clients that retry fast
-
-B = TypeVar("B", bound="Backend")
-T = TypeVar("T")
 
 
 class Backend(Protocol):
@@ -170,7 +165,7 @@ def try_observe(backend: Backend) -> ObservedNodeStatus:
         return ObservedNodeStatus(problem=error)
 
 
-def in_parallel(backends: Sequence[B], work: Callable[[B], T]) -> list[T]:
+def in_parallel[B: Backend, T](backends: Sequence[B], work: Callable[[B], T]) -> list[T]:
     """Calls ``work`` for all ``backends`` in parallel, and returns the results in order."""
     with ThreadPoolExecutor(min(len(backends), 128) or 1) as pool:
         try:

@@ -4,8 +4,6 @@ The display is fed from the nodes' files in the run directory, metrics.jsonl and
 stderr has the output of environments, and the log lines that are not in log.txt.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import signal

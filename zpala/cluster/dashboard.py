@@ -5,8 +5,6 @@ reads the metrics in the run directory. Requests are answered from this state. T
 ``dashboard_page/``.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -4,8 +4,6 @@ This module doesn't import PyTorch, so the fork server can start early, and impo
 launcher.
 """
 
-from __future__ import annotations
-
 from zpala.system.child_process import StartMethod, start_fork_server
 
 

@@ -4,8 +4,6 @@ A terminal gets a live view, and any other output gets one line per log interval
 at the end. Only this module writes to the stdout of ``zpala launch``.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import re

@@ -1,7 +1,5 @@
 """Applies ``plan_machine`` to the machine of ``zpala launch``, or to its Ray cluster."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 

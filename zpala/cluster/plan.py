@@ -4,8 +4,6 @@ This state is in ``$XDG_STATE_HOME/zpala/launched/ID``, and the run's launch.jso
 directories, so a run directory must neither contain secrets nor name programs to execute.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -144,7 +142,7 @@ def find_plan(run: Path) -> LaunchPlan | None:
         if file.stat().st_uid != os.geteuid():
             return None
         plan = LaunchPlan.model_validate_json(file.read_bytes())
-    except (OSError, ValueError, RunDirectoryError):
+    except OSError, ValueError, RunDirectoryError:
         return None
     if plan.run != run.resolve() and read_facts(plan.run).id == plan.id:
         raise copy_error(run, plan.run)

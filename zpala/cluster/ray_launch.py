@@ -4,8 +4,6 @@ The nodes stop when their launcher ends, so there is nothing to reattach to. A l
 their last checkpoints. The next one fetches them first, and then uploads them to the nodes' new machines.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from pathlib import Path

@@ -10,8 +10,6 @@ lets it train. So no node trains before all machines have passed. A backend whos
 watches and stops the nodes.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ gives up when a start and ``RESTARTS_MAX`` consecutive restarts have all failed.
 backoff grows with each crash, and a successful start resets it.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 RESTARTS_MAX = 3  # maximum number of consecutive restarts after failed starts

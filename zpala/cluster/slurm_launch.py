@@ -4,8 +4,6 @@ The jobs are submitted on hold. They are released once Slurm has accepted all of
 So a rejected submission leaves nothing behind, and changes nothing in an existing run.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

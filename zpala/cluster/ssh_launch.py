@@ -3,8 +3,6 @@
 The problems of all machines are reported together, and a start that fails leaves nothing behind.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import shlex

@@ -3,8 +3,6 @@
 ``_cells`` defines the columns of its table.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

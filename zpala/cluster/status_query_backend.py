@@ -4,8 +4,6 @@ It queries the node's status on the node's port. The node's directory, if there 
 node is starting or finishing, and how a process has ended.
 """
 
-from __future__ import annotations
-
 import platform
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``zpala stop``: ends all nodes of a run, each with a checkpoint, as SIGTERM does."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

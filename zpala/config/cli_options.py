@@ -1,7 +1,5 @@
 """Maps command-line options to settings, and parses the values of options."""
 
-from __future__ import annotations
-
 import ast
 import math
 import re
@@ -152,7 +150,7 @@ def parse_value(text: str) -> object:
         # values such as "1, 2", give an error or a list of another length.
         try:
             parsed = read(f"[{text}, 0]")
-        except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
             continue
         if len(parsed) == 2 and not isinstance(parsed[0], date | time):
             return parsed[0]

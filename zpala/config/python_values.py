@@ -1,7 +1,5 @@
 """Converts the settings that a Python program passes to the types that a run file can hold."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from datetime import date, time

@@ -3,8 +3,6 @@
 Suggesting the most similar name would mislead, because it often means something else here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The metrics by which a run ranks its models, and the targets that end a run."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import NamedTuple

@@ -9,8 +9,6 @@ A name contains its unit: ``_s`` means seconds, and ``env_steps`` means decision
 manual's reference of settings is generated from these classes.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

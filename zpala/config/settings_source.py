@@ -1,7 +1,5 @@
 """One source of settings: the command line, a run file or a preset."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

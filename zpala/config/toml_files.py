@@ -1,7 +1,5 @@
 """Reads run files and presets, and writes TOML."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Mapping

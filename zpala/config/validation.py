@@ -3,8 +3,6 @@
 Each message names the source and the setting, and says what is allowed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 

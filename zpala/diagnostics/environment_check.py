@@ -5,8 +5,6 @@ is a warning. The user's environment instances run in worker processes, so the r
 if an instance hangs or exits its process.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import time

@@ -1,7 +1,5 @@
 """The findings of ``zpala env check``, as text and as JSON."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, field
 

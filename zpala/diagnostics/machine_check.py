@@ -1,7 +1,5 @@
 """Checks versions, cores, memory, GPUs and limits of this machine, for ``zpala status``."""
 
-from __future__ import annotations
-
 import json
 import platform
 import resource

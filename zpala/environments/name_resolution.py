@@ -8,8 +8,6 @@
   ``gymnasium.Env``, a ``VectorEnv`` or a ``ParallelEnv``.
 """
 
-from __future__ import annotations
-
 import difflib
 import sys
 from collections.abc import Callable

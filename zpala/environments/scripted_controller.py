@@ -1,7 +1,5 @@
 """Runs the user's hand-written controller (such as a PID) in the environment's process, and checks its actions."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The settings of ``[environment]``. Importing them loads neither PyTorch nor Gymnasium."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 

@@ -1,7 +1,5 @@
 """Checks that the results of reset and step follow Gymnasium's interface."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 
@@ -45,7 +43,7 @@ def single_number(reward: Any, where: str) -> float:
         if not isinstance(reward, int | float):
             reward = (reward if hasattr(reward, "item") else np.asarray(reward)).item()
         return float(reward)
-    except (OverflowError, RuntimeError, TypeError, ValueError):
+    except OverflowError, RuntimeError, TypeError, ValueError:
         raise UnsupportedEnvironment(
             f"{where} returned the reward {reward!r}, which is not a single number. Use a --wrapper that returns one"
         ) from None

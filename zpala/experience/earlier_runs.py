@@ -1,7 +1,5 @@
 """Imports the transitions of earlier runs into a new run (``run.steps_from``), without executing any of their code."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -10,8 +10,6 @@ A reader stops at the first frame that is incomplete or damaged. The size is sto
 damaged size isn't mistaken for an incomplete frame. Numbers are little-endian.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -1,7 +1,5 @@
 """One node's experience log, through which every transition reaches the disk, the peers and the learner."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter

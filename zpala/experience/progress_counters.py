@@ -1,7 +1,5 @@
 """The counters of a node's progress, which schedules, the budget, metrics and checkpoints all read."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The replay buffer of SAC and DQN as a view of the newest transitions in the ``TransitionStore``."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

@@ -5,8 +5,6 @@ index), the ``RESTART`` count of the environment instance, that environment's ``
 episode. All count from 0. So two records alone show whether one transition follows the other.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

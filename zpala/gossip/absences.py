@@ -8,8 +8,6 @@ A recorded cause outlasts the peer's later silence, because a refused peer usual
 directions work again, or when a new process of the peer is accepted.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

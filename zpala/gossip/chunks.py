@@ -5,8 +5,6 @@ that the link carries in about ``GossipSettings.chunk_s``. Timeouts apply to sin
 behind more than one chunk of a transfer. On a fast link, the size soon exceeds the payload, which is then one message.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 FIRST_BYTES = 2**16

@@ -9,8 +9,6 @@ of every field. Any invalid frame raises ProtocolError, and no other exception. 
 separate frames, which this module doesn't read.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any, cast, get_args
 

@@ -3,8 +3,6 @@
 Each node contributes an equal share of these episodes, unless it is much slower than the other nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import ceil
 

@@ -21,8 +21,6 @@ The fields of the learner's events are immutable values. The proxy carries out t
 event in their order.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Literal, NamedTuple

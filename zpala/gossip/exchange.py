@@ -21,8 +21,6 @@ is lost, and A counts the exchange as unconfirmed. The average of n models then 
 ``tests/sim`` measures this drift.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque

@@ -9,8 +9,6 @@ The digests also spread each node's ``BatchRoundStatus``. Replication doesn't de
 learner is slow or hangs still relays between its neighbours. A request asks for one chunk; see ``chunks``.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from itertools import islice

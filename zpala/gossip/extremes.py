@@ -5,8 +5,6 @@ usual, and all learners use its transitions. But it may also have a wrong simula
 values, its rewards don't decide anything for the run, and its observations stay out of the running statistics.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from heapq import nlargest

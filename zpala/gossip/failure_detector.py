@@ -18,8 +18,6 @@ The *process table* ``processes`` has one row per rank, for the rank's newest pr
 process: its last heartbeat is dropped, and its env_steps move to the row's ``earlier_env_steps``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -16,8 +16,6 @@ mean return.
 The learner gets the same numbers as a ``ClusterView`` with every heartbeat.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence

@@ -9,8 +9,6 @@ is identified by its name and key, so its address may change. Either all nodes h
 none has.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import re

@@ -1,7 +1,5 @@
 """Measures the ``Magnitudes`` of a node's model, which ``plausibility`` compares between nodes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 
@@ -21,7 +19,7 @@ def bounded(magnitude: float) -> float:
 
 
 def largest(first: Magnitudes, second: Magnitudes) -> Magnitudes:
-    return Magnitudes._make(map(max, first, second))
+    return Magnitudes._make(map(max, first, second, strict=True))
 
 
 class _Sketcher:

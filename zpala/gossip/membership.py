@@ -9,8 +9,6 @@ message shows that the process runs, and new updates show that the learner runs.
 are passed as arguments. ``failure_detector`` decides when a peer is dead.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

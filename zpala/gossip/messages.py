@@ -37,8 +37,6 @@ model. If the nodes share their transitions, it is the number of env_steps that 
 and ``remaining_bytes`` counts the payload's bytes after this chunk.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -112,7 +110,7 @@ def _check_json_object(text: str) -> str:
     try:
         if text.isascii() and text.isprintable() and isinstance(json.loads(text), dict):
             return text
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     raise ValueError("not a JSON object")
 

@@ -10,8 +10,6 @@ So each node says in its HELLO and heartbeats whether it needs the other, and th
 does.
 """
 
-from __future__ import annotations
-
 from zpala.errors import list_names
 from zpala.gossip.exchange import ExchangeCoordinator
 from zpala.gossip.failure_detector import FailureDetector

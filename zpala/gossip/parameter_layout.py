@@ -4,8 +4,6 @@ This module knows only names, shapes and offsets; ``FlatVector`` builds the vect
 sizes count float32 elements, never bytes.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass

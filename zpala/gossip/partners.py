@@ -4,8 +4,6 @@ This module runs in the proxy thread. The module ``exchange`` carries the exchan
 how slow peers are treated.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 

@@ -38,8 +38,6 @@ count. ``codec.VERSION`` stays, because a phase travels as a string, and nodes w
 reject each other. ``python -m tests.pages.reference`` redraws the manual's diagram.
 """
 
-from __future__ import annotations
-
 from enum import Enum, StrEnum
 
 

@@ -20,8 +20,6 @@ Two healthy models may also be too far apart to average, after a sleep or a part
 rule to the distance of an exchange. The outdated side then copies the other, without a strike.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque
@@ -358,7 +356,7 @@ class Plausibility:
         earlier = self._unusual_since
         self._unusual_since = {}
         records = {field: find_record(field, node, self._detector, now) for field in Extremes._fields}
-        confirmed = map(max, node.standing.confirmed, (record.usual for record in records.values()))
+        confirmed = map(max, node.standing.confirmed, (record.usual for record in records.values()), strict=True)
         node.standing = node.standing._replace(confirmed=Extremes._make(confirmed))
         for field, record in records.items():
             if record.unusual_rank is not None and record.rank < len(node.hosts):

@@ -14,8 +14,6 @@ The proxy makes these calls, and carries out the actions that each returns, in t
   sending has failed.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The arguments of ``Protocol``, in groups that belong together."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

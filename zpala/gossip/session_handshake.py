@@ -11,8 +11,6 @@ longer copy then compares the common prefix. The topology is compared only betwe
 waits while a peer's copy doesn't list it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import replace

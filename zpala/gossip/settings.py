@@ -1,7 +1,5 @@
 """The ``[gossip]`` section of a run file, and related constants. Times are in seconds."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field

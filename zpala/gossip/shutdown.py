@@ -5,8 +5,6 @@ a peer has finished. They continue to average until their parameters have conver
 called the *drain*, and then they leave. A node that gets a signal leaves alone, within ``STOP_S``.
 """
 
-from __future__ import annotations
-
 import math
 
 from zpala.gossip.episode_statistics import CRASHED_MAX

@@ -10,8 +10,6 @@ equally slow, no peer is. The rule has two uses:
 A timeout counts with its duration, so a peer that doesn't answer becomes slow, too.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -12,8 +12,6 @@ elements, so these are computed in shorter rows. Vectors are processed in blocks
 cache.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

@@ -40,8 +40,6 @@ the version of a rank that is no longer eligible is forgotten. That version may 
 once more. Each return of a peer thus allows at most ``max_staleness`` extra updates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal
 

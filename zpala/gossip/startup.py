@@ -11,8 +11,6 @@ were not connected yet; then the younger run joins the older one. During a rejoi
 waiting for peers. If no peer can send its state, the node keeps its own.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

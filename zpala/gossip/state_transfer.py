@@ -11,8 +11,6 @@ for which both sides use the arrays ``TransferBuffers.state_parts`` (f32[numel])
   joiner delays no other. A node that has joined can serve the state that it has received to other joiners.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The graph of nodes that average with each other, and the rule that repairs it while nodes are missing."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Set
 from dataclasses import dataclass

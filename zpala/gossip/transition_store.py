@@ -5,8 +5,6 @@ transitions and those from disk, and its replay buffer samples from the store. T
 opaque bytes.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """Creates the user's callbacks (``zpala.Callback``) and calls them, in the main thread only."""
 
-from __future__ import annotations
-
 import difflib
 import functools
 import inspect
@@ -220,7 +218,7 @@ class CallbackRunner:
     def log(self, name: str, value: float) -> None:
         try:
             self.logged[f"custom/{name}"] = float(value)
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             raise TypeError(f"log({name!r}, ...) needs a number, not {value!r}") from None
 
     def stop(self) -> None:

@@ -4,8 +4,6 @@ The process's main thread becomes the learner. The first exception of any thread
 status. The learner's state is saved in every case.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -1,7 +1,5 @@
 """Shuts a node down: signals, exit statuses, error messages, and a timeout for the shutdown itself."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -1,7 +1,5 @@
 """``zpala node``: checks the input, finds the other nodes and runs the node."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ atari_scores.csv has the scores of random play and of a professional human teste
 begin with up to 30 no-ops (Wang et al. 2016, arXiv 1511.06581).
 """
 
-from __future__ import annotations
-
 import csv
 import math
 import statistics

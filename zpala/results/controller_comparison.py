@@ -1,7 +1,5 @@
 """Compares an agent with the user's hand-written controller, by the paired returns of episodes with the same seeds."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

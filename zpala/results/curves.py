@@ -1,7 +1,5 @@
 """Reads the learning curves of runs, from their metrics.jsonl or from the CSV file of a plot."""
 
-from __future__ import annotations
-
 import csv
 import io
 import logging
@@ -429,7 +427,8 @@ def iqm_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector, 
     values = interpolated(grid, known)
     resamples = np.random.default_rng(0).integers(0, len(known), (RESAMPLES, len(known)))
     ends = [np.percentile(interquartile_mean(row[resamples]), (2.5, 97.5)) for row in values]
-    return grid, interquartile_mean(values), *np.array(ends).T
+    low, high = np.array(ends).T
+    return grid, interquartile_mean(values), low, high
 
 
 def common_grid(points: Sequence[tuple[Vector, Vector]]) -> Vector:

@@ -6,8 +6,6 @@ plays a fixed number of episodes. Otherwise short episodes, which end first, wou
 than long ones.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """``zpala eval`` for runs of several games: evaluates each game, and summarises the human-normalised scores."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

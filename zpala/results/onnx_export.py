@@ -6,8 +6,6 @@ those of ``zpala.load_policy``. With many agents, each row of a batch is the obs
 agent.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import warnings

@@ -1,7 +1,5 @@
 """Writes the output file of ``zpala plot``, ``video`` or ``export``."""
 
-from __future__ import annotations
-
 import secrets
 import tempfile
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """A trained policy as a function from observations to actions."""
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Hashable, Mapping

@@ -1,7 +1,5 @@
 """Loads a trained agent, and lets it play in environments."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace

@@ -3,8 +3,6 @@
 This module reads only the log files (``experience/files.py``), and executes none of the run's code.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Iterator
@@ -114,7 +112,7 @@ def _tables(nodes: list[Path]) -> Iterator[Columns]:
             if len(steps):
                 yield _columns(file, steps)
                 lengths[log] = max(lengths[log], first) + len(steps)
-        except (ValueError, TypeError, IndexError, OverflowError):
+        except ValueError, TypeError, IndexError, OverflowError:
             _log.warning("%s: its header doesn't describe its steps, so they are left out", file.path)
 
 

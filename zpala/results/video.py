@@ -1,7 +1,5 @@
 """``zpala video``: records a run's averaged agent in full colour, with its score, as MP4 or GIF."""
 
-from __future__ import annotations
-
 import inspect
 import itertools
 import logging

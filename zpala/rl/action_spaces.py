@@ -1,7 +1,5 @@
 """The spaces of the policy's actions, named as in Gymnasium."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, ClassVar
 

@@ -4,8 +4,6 @@ The user's algorithm is a subclass of ``Algorithm`` on this machine, in a file
 (``path/to/mine.py:Class``) or in a module (``module:Class``).
 """
 
-from __future__ import annotations
-
 import difflib
 import inspect
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Rejects unsupported combinations of algorithm, action space and network before a run starts."""
 
-from __future__ import annotations
-
 from zpala.errors import ConfigError
 from zpala.rl.action_spaces import Box, Discrete
 from zpala.rl.algorithm_lookup import ALGORITHMS

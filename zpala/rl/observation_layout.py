@@ -1,7 +1,5 @@
 """The layout of stored observations: images, and rows of bytes that hold several arrays."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

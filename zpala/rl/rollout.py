@@ -4,8 +4,6 @@ Messages between their threads determine which thread may access which rows (see
 ``environments/stepping/actor_threads.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial

@@ -5,8 +5,6 @@ node). The network's initial parameters use the root seed itself, and so are equ
 All other seeds differ between nodes.
 """
 
-from __future__ import annotations
-
 import random
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Describes an environment's observations and actions as the tensors that a rollout stores."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ Without a shared folder, each machine has only its own node's directory. In all 
 directories that are at hand.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -34,7 +32,7 @@ class Evaluators(BaseModel, frozen=True):
     def read(cls, node: Path) -> Evaluators:
         try:
             return cls.model_validate_json((node / EVALUATORS_FILE).read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return cls()
 
     def write(self, node: Path) -> None:

@@ -31,8 +31,6 @@ and the next process removes the unfinished folder. A checkpoint that can't be r
 the one before it is used.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import logging
@@ -613,7 +611,7 @@ def _files_in(path: Path) -> list[Path]:
     """Returns a checkpoint's files, without the hidden ones that NFS keeps for open files."""
     try:
         return [file for file in path.iterdir() if not file.name.startswith(".") and not file.is_dir()]
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

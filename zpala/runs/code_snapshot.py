@@ -5,8 +5,6 @@ of the original's. So ``__file__`` and the working directory are as at the launc
 finds its data on the shared disk. If an original is gone, the node imports the copy itself.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

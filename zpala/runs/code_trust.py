@@ -6,8 +6,6 @@ if this user has trained with it on this machine. Training records the checksums
 outside the run directory, as empty files in ``$XDG_STATE_HOME/zpala/trusted``.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

@@ -21,8 +21,6 @@ error unless the node resumes. Files are written under a temporary name and then
 are never partial.
 """
 
-from __future__ import annotations
-
 import fcntl
 import functools
 import json
@@ -161,7 +159,7 @@ def read_facts(run: Path) -> LaunchInfo:
     """Returns how ``run`` was launched, or the defaults if it has no valid launch.json."""
     try:
         return LaunchInfo.model_validate_json((run / LAUNCH_FILE).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return LaunchInfo()
 
 
@@ -328,7 +326,7 @@ def _earlier_processes(file: Path) -> list[dict[str, object]]:
         last = json.loads(file.read_text(encoding="utf-8"))
         summary = {key: last.get(key) for key in ("started", "finished", "exit_code", "host", "commit")}
         return [*last.get("earlier", []), summary]
-    except (OSError, ValueError, AttributeError, TypeError):
+    except OSError, ValueError, AttributeError, TypeError:
         return []
 
 
@@ -452,6 +450,6 @@ def _commit() -> str | None:
     command = ["git", "-C", str(checkout), "describe", *options]
     try:
         result = subprocess.run(command, capture_output=True, text=True, timeout=5, check=False)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     return result.stdout.strip() or None

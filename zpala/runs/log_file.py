@@ -1,7 +1,5 @@
 """The log.txt of a node: the handler that writes it, and the format of its lines."""
 
-from __future__ import annotations
-
 import logging
 import re
 import sys

@@ -1,7 +1,5 @@
 """Reads the files of a node while they grow, as ``tail -f`` does."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Any

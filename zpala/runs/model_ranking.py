@@ -6,8 +6,6 @@ evaluations that are compared. If the share of crashed episodes is above ``CRASH
 with fewer crashes always wins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import fmean

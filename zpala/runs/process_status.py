@@ -1,7 +1,5 @@
 """Reads the state of a node's process from the node's directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pydantic import BaseModel, Field, ValidationError
@@ -32,6 +30,6 @@ def read_process_facts(directory: Path) -> ProcessStatus | None:
     alive = is_locked(directory)
     try:
         facts = ProcessStatus.model_validate_json((directory / "run.json").read_bytes())
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         return None
     return facts.model_copy(update={"alive": alive})

@@ -11,8 +11,6 @@ node that has peers only lists the folder, and reads each entry once.
 Write access to the folder is enough to join the run, so nodes reject a folder that other users can write.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Decides which checkpoints of a node are kept, as a pure function of their numbers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 NEWEST = 3  # This many of the newest checkpoints always stay, in case the last ones are damaged.

@@ -1,7 +1,5 @@
 """Finds the trained models in a run directory, and averages those of its nodes."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path

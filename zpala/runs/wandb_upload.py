@@ -5,8 +5,6 @@ metrics.jsonl: a W&B run that starts late, or is resumed, also gets the rows tha
 uploaded before.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Remembers the folders that the user's code adds to ``sys.path``, and whether it did so at import time."""
 
-from __future__ import annotations
-
 import os
 import sys
 

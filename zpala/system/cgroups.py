@@ -4,8 +4,6 @@ The usual system calls ignore these limits and report the whole machine. The arg
 the root of the file system, which only tests change.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 from collections.abc import Iterator
@@ -31,7 +29,7 @@ def available_cores(root: Path = Path("/")) -> int:
     """
     try:
         cores = len(os.sched_getaffinity(0))
-    except (AttributeError, OSError):  # not Linux, or forbidden
+    except AttributeError, OSError:  # not Linux, or forbidden
         cores = os.cpu_count() or 1
     cores = min(cores, allocated_cores() or cores, reserved_cores() or cores)
     quota = cpu_quota(root)

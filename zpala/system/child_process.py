@@ -15,8 +15,6 @@ terminal's Ctrl-C doesn't reach a child: its parent decides when it ends. The le
 recognised by a random token (``mark``) in an environment variable, and are killed with the group.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import multiprocessing

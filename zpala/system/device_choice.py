@@ -4,8 +4,6 @@ PyTorch's own checks are not enough: ``device_count`` includes GPUs whose driver
 ``is_available`` accepts GPUs for which this build has no kernels.
 """
 
-from __future__ import annotations
-
 import warnings
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ PyTorch's default dtype is not restored, because a model inside an environment m
 So zpala's code always passes dtypes explicitly.
 """
 
-from __future__ import annotations
-
 import locale
 import os
 import random

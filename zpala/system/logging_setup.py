@@ -4,8 +4,6 @@
 silences the whole process. Outside of a node, zpala is a library and obeys such settings.
 """
 
-from __future__ import annotations
-
 import logging
 
 # The ``extra`` of an INFO message about a node's start by which few users decide anything. Until the node's first line

@@ -1,7 +1,5 @@
 """Notices when memory runs low, so that a node frees some or saves a checkpoint before the system kills it."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

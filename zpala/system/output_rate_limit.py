@@ -1,7 +1,5 @@
 """Limits the output of a child process: the lines that are displayed, and the size of the file that stores it."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -3,8 +3,6 @@
 Paths may begin with ``~``. Text files may have a byte order mark and any line ending.
 """
 
-from __future__ import annotations
-
 import codecs
 import errno
 import hashlib

@@ -1,7 +1,5 @@
 """Tells how many copies of this process torchrun, mpirun or srun has started."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import os

@@ -4,8 +4,6 @@ Workers are forks of one server, and share most of their pages with it. The sum 
 PyTorch once per worker. The proportional set size (PSS) divides each page among the processes that share it.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Tunes a node's process before its threads start: cores, open files, allocator and arithmetic."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import resource

@@ -1,7 +1,5 @@
 """The signals that end a zpala process, and the exit status that follows each of them."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Reads the cores and memory of a Slurm job, and hides the job's task layout from subprocesses."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, MutableMapping

@@ -6,8 +6,6 @@ start, and even at the process's exit. They also close and replace ``sys.stdout`
 output to stderr. Any thread may print.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import faulthandler

@@ -4,8 +4,6 @@ Linux lists child processes per thread, but several instances can share a thread
 and after an instance's call. On other systems no subprocess is found, and the instance's ``close`` must end them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Displays the output of commands: tables of results, and progress bars for slow work."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Iterator

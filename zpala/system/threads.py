@@ -1,7 +1,5 @@
 """Background threads that signal readiness, stop on request, and propagate their exceptions to a supervisor."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Environment variables that must be set before PyTorch is imported."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Tells the user what a command is waiting for, so that slowness never looks like a hang."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

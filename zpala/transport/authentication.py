@@ -3,8 +3,6 @@
 This is a handler for ZAP, ZeroMQ's authentication protocol. It runs in the proxy thread.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from typing import Final

@@ -4,8 +4,6 @@ libzmq would resolve them in its I/O threads and block all sockets meanwhile (li
 so libzmq gets only numeric addresses.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 import socket

@@ -1,7 +1,5 @@
 """Reads hosts.txt again when it changes during a run. Invalid changes are logged and ignored."""
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

@@ -5,8 +5,6 @@ hosts.txt. The secret key is in a file on the node's machine. In that file it ha
 lack, so that the two can't be confused. Secret keys are never logged or printed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

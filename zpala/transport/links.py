@@ -9,8 +9,6 @@ and the first that can send is kept, as in Happy Eyeballs (RFC 8305). Each has i
 because one DEALER would spread its messages over all its connections.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Mapping
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Interprets the option ``--peers``, which names a hosts.txt or a rendezvous."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -5,8 +5,6 @@ become messages. The thread never blocks: a send that would block is dropped, an
 treats the connection as lost.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -4,8 +4,6 @@ The kernel allows only one listener per port, so processes that start at the sam
 different ranks. The proxy takes over the listening socket, so the port is never free in between.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import random

@@ -23,8 +23,6 @@ Reasons for the options (measured with libzmq 4.3.5):
   ``authentication.Authenticator`` about every key.
 """
 
-from __future__ import annotations
-
 import itertools
 import socket
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The client of ``zpala status`` and ``zpala stop``, which talks to nodes over their own ports."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import time
@@ -179,7 +177,7 @@ def probe(host: Host) -> StatusReply | None:
 def _addresses_of(host: Host) -> tuple[str, ...]:
     try:
         return dns.look_up(host.address).result(dns.LIMIT_S)
-    except (OSError, UnicodeError, TimeoutError):
+    except OSError, UnicodeError, TimeoutError:
         return ()
 
 

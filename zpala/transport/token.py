@@ -5,8 +5,6 @@ and admit one client key pair, with which nodes and ``zpala status`` connect. A 
 more, because every holder of the token could derive it. No message of this module shows a token, or a part of one.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 import re

@@ -5,8 +5,6 @@ A topology comes from a file that ships with zpala (``ring``), a Python file wit
 files are executed: they are the user's own code, never a peer's.
 """
 
-from __future__ import annotations
-
 import inspect
 import operator
 import os

@@ -11,8 +11,6 @@ A machine is a tree of processes here. With eight machines, the last one is kill
 stable-baselines3 can't use several machines, so it has all simulators on one. Each trainer's result is one JSON line.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """The simulators of the comparison, which record the time of every step in the same way for all trainers."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -15,8 +15,6 @@ or after 5 without a reward or a lost life. Each library keeps its own preproces
 final policy plays new whole games with sampled actions, and so do snapshots of zpala.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

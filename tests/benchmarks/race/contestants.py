@@ -1,7 +1,5 @@
 """The contestants of the race, and the virtual environments of the other libraries."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess
@@ -73,7 +71,7 @@ CONTESTANTS = {
 
 
 def package_name(requirement: str) -> str:
-    return re.split(r"[=\[]", requirement)[0]
+    return re.split(r"[=>\[]", requirement)[0]
 
 
 def install(library: str) -> Path:

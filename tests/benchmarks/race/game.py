@@ -1,7 +1,5 @@
 """The game that the other libraries play. It has the rules that ``ALE/GAME-v5`` has in zpala."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """One run of a contestant, as all its processes see it. Every virtual environment can import this module."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import json
 import os

@@ -5,8 +5,6 @@ The entropy coefficient falls to 0 with the clock instead of over 3 million step
 games each, so every layout has four games.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

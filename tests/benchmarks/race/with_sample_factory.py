@@ -4,8 +4,6 @@ The settings and wrappers are imported from the package's own example, ``sf_exam
 0 with the clock instead of over 10 million steps. Every layout has the example's eight games.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any

@@ -5,8 +5,6 @@ and hyperparams/a2c.yml (commit 02846e4). PPO's learning rate and clip range fal
 million steps. A2C has no schedule.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any

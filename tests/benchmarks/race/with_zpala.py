@@ -4,8 +4,6 @@ zpala has no time limit, so a callback stops it. Its learning rate keeps the sch
 hardly fallen by then. Checkpoints serve as snapshots, and are evaluated after the clock has stopped.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -13,8 +13,6 @@ The film needs a clone of beacon in ./beacon, as examples/falling_film.py says. 
 All arms play the same episodes, with greedy actions. zpala's last model also plays with sampled ones.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import random

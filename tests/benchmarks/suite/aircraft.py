@@ -1,7 +1,5 @@
 """A Cessna 172 in JSBSim captures a new altitude and heading in gusts, with five decisions a second for 30 s."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import gymnasium

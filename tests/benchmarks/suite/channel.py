@@ -1,7 +1,5 @@
 """A source in the middle of a channel cancels the noise of its inflow: beacon's ``burgers`` (arXiv 2402.17402)."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from pathlib import Path

@@ -8,8 +8,6 @@
 Every agent is compared with its task's good controller, also if it has started from a poor one.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Sequence

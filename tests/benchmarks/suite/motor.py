@@ -1,7 +1,5 @@
 """The currents of a permanent-magnet motor follow random references: gym-electric-motor (doi 10.21105/joss.02498)."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from functools import cache
 from typing import Any

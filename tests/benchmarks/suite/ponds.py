@@ -3,8 +3,6 @@
 The outflow must stay below 0.5 m3/s, and the ponds must not flood.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import gymnasium

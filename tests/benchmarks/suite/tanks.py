@@ -1,7 +1,5 @@
 """pcgym's four tanks: two pumps hold the two lower levels at set points that change once (Johansson 2000)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import gymnasium

@@ -1,7 +1,5 @@
 """Shipping and fetching the files of a node, through a real helper on this machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

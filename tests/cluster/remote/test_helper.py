@@ -1,7 +1,5 @@
 """The helper that starts a node for ssh and Ray."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The launcher doesn't trust what a machine answers."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

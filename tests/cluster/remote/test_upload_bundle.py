@@ -1,7 +1,5 @@
 """Which files a machine gets, and how the settings find them there."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A real Slurm cluster on this machine, for tests and for ``tests.soak.slurm``; see cluster.sh."""
 
-from __future__ import annotations
-
 import compileall
 import os
 import re

@@ -1,7 +1,5 @@
 """A solver in C whose MPI ranks each hold one cell of a rod, and an environment that starts it as the manual says."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import Any
 

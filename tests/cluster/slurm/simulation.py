@@ -7,8 +7,6 @@ killed between any two commands. Some commands are given on the login machine of
 the backend of a node and the reconciler are the real ones, and so are the files of the run directory.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import random

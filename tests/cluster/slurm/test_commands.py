@@ -1,7 +1,5 @@
 """Reading Slurm's output, and refusing options that would hide the jobs."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """When a Slurm job restarts its node, when it gives up, and how it limits the output. The node is simulated."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys

@@ -1,7 +1,5 @@
 """The launcher on a simulated Slurm whose commands are unreliable, and mutants of it."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``zpala launch --slurm`` and ``--peers slurm:`` on a real Slurm, as a user who isn't root."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Requirements for all shipped learning algorithms."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """The algorithms learn: all kinds of actions and observations, a recurrent network, and known values."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

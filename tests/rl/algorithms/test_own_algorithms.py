@@ -1,7 +1,5 @@
 """The user's own algorithms: finding them, filling their settings, and errors."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
@@ -23,7 +21,6 @@ from zpala.rl.algorithms.ppo import PPO, PPOSettings
 from zpala.rl.learning.algorithm import Algorithm, learn_from, reseed
 
 GOOD = """
-from __future__ import annotations
 from pydantic import Field
 from zpala.rl.algorithms.ppo import PPO
 

@@ -1,7 +1,5 @@
 """A subclass of a shipped algorithm works, or fails clearly, if its author declares nothing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

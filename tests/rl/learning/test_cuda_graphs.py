@@ -1,7 +1,5 @@
 """CUDA graphs, with a recorder on the CPU and, if available, on CUDA."""
 
-from __future__ import annotations
-
 import gc
 import logging
 from collections.abc import Iterator

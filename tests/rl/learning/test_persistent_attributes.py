@@ -1,7 +1,5 @@
 """The attributes that an algorithm names in ``keep`` survive a resume, and reach a late node."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import numpy as np
 import torch
 from hypothesis import given, settings
@@ -96,7 +94,7 @@ def test_lambda_returns_equal_a_slow_sum_of_errors(steps: int, envs: int, percen
         for t in range(steps):
             total = 0.0
             for i in range(t, steps):
-                following = bootstrap[n] if i + 1 == steps else values[i + 1, n]
+                following: float = bootstrap[n] if i + 1 == steps else values[i + 1, n]
                 following = 0.0 if terminated[i, n] else finals[i, n] if truncated[i, n] else following
                 total += (gamma * gae_lambda) ** (i - t) * (rewards[i, n] + gamma * following - values[i, n])
                 if terminated[i, n] or truncated[i, n]:

@@ -1,7 +1,5 @@
 """Reuse of activations from acting. ``test_acceleration`` shows that gradients stay the same."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The distributions against ``torch.distributions``, against frequencies and against integrals."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

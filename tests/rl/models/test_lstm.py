@@ -1,7 +1,5 @@
 """Recurrent networks against torch's LSTM, and against single episodes, in both autoreset modes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Correcting a controller: the start at its actions, the limit, and learning that ignores the rewards' unit."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The user's own networks: inputs, outputs and errors."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path

@@ -4,8 +4,6 @@ Ray kills an actor without notice when its driver or its raylet ends, and with i
 helper is a grandchild in its own session, so it survives. It sees its connection close, and stops the node.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from contextlib import ExitStack

@@ -3,8 +3,6 @@
 In the launch plan, a node's ``Host.login`` is Ray's id of its machine.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path

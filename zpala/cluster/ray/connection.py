@@ -3,8 +3,6 @@
 Ray is an optional dependency, so the functions import it.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import logging
 import os
@@ -16,7 +14,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from pydantic import TypeAdapter
@@ -31,8 +29,6 @@ _INSTALL = "Install the same commit of zpala in the Python of Ray on all machine
 # Ray places actors on a dead machine until its health checks fail. Only this text tells such an actor from others.
 _NEVER_RAN = "The actor never ran"
 _connecting = threading.Lock()
-
-T = TypeVar("T")
 
 
 class Placement(NamedTuple):
@@ -161,7 +157,7 @@ class RayConnection:
             raise Unreachable("its machine has left the cluster.")
         self._opened(Placement(machine, address, port))
 
-    def call(self, result: type[T], method: str, extra_s: float = 0.0, **arguments: object) -> T:
+    def call[T](self, result: type[T], method: str, extra_s: float = 0.0, **arguments: object) -> T:
         reply = _result(self._actor.call.remote(method, extra_s, arguments), ANSWER_S + extra_s)
         try:
             return TypeAdapter(result).validate_python(reply)

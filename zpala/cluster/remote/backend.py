@@ -1,7 +1,5 @@
 """The backend of ``zpala launch --peers``: a node on the machine of its line in hosts.txt."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re
@@ -12,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from importlib import metadata
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from zpala.cluster.plan import LaunchPlan
 from zpala.cluster.reconciler import (
@@ -59,15 +57,13 @@ TRANSFER_S = 300.0  # time for one message with file content, on a slow link tha
 DIGEST_BYTES_PER_S = 10_000_000  # speed at which a slow disk is read, to verify its files
 SHOWN_LINES = 12  # number of output lines to show of a node whose preflight check has failed
 
-T = TypeVar("T")
-
 
 class HelperConnection(Protocol):
     """A connection for calls to the helper on a node's machine; see ``SshConnection``."""
 
     def open(self) -> None: ...
 
-    def call(self, result: type[T], method: str, extra_s: float = 0.0, **arguments: object) -> T: ...
+    def call[T](self, result: type[T], method: str, extra_s: float = 0.0, **arguments: object) -> T: ...
 
     def close(self) -> None: ...
 
@@ -139,7 +135,7 @@ class SshBackend:
         self._closed = True
         self._disconnect()
 
-    def call(self, result: type[T], method: str, extra_s: float = 0.0, **arguments: object) -> T:
+    def call[T](self, result: type[T], method: str, extra_s: float = 0.0, **arguments: object) -> T:
         """Calls ``HelperRpcServer.<method>`` on the machine; see ``SshConnection.call``."""
         return self._open()[0].call(result, method, extra_s, **arguments)
 
@@ -328,5 +324,5 @@ class _RemoteFolder:
         extra_s = TRANSFER_S + sum(entry.size for _, entry, _, _ in chunks) / DIGEST_BYTES_PER_S
         return self._call(str | None, "write", extra_s, chunks)  # type: ignore[arg-type]
 
-    def _call(self, result: type[T], operation: str, extra_s: float, *arguments: object) -> T:
+    def _call[T](self, result: type[T], operation: str, extra_s: float, *arguments: object) -> T:
         return self._node.call(result, "files", extra_s, folder=self._path, operation=operation, arguments=arguments)

@@ -5,8 +5,6 @@ start of a node, so the check runs in the node's own process, and the node reuse
 to stdout when the check has passed, and continues after it has read a line from stdin.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -4,8 +4,6 @@ The user's ssh configuration decides keys, jump hosts and known hosts. ssh has n
 terminal, so it can't ask a question, and Ctrl-C doesn't reach it.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re
@@ -20,7 +18,7 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter
 
@@ -63,8 +61,6 @@ _SCRIPT = (
 _NAME_PYTHON = "Name the Python that has zpala with --python, or with python=PATH in hosts.txt"
 _BUSY = "kex_exchange_identification"  # sshd drops connections while more than ten logins are in progress
 
-T = TypeVar("T")
-
 
 class Unreachable(NetworkError):
     """A machine doesn't answer, or the connection to it has ended. It may come back."""
@@ -104,7 +100,7 @@ class SshConnection:
             raise ConfigError(f"it has zpala {version}, and this is {exact_version()}. {advice}")
         threading.Thread(target=self._ping, args=(stream,), daemon=True).start()
 
-    def call(self, result: type[T], method: str, extra_s: float = 0.0, **arguments: object) -> T:
+    def call[T](self, result: type[T], method: str, extra_s: float = 0.0, **arguments: object) -> T:
         """Calls ``HelperRpcServer.<method>``, which may take ``ANSWER_S`` plus ``extra_s`` seconds.
 
         Raises:
@@ -128,9 +124,9 @@ class SshConnection:
                 reply = messages.RpcReply.model_validate(messages.receive(read))
             if reply.error is None:
                 return TypeAdapter(result).validate_python(reply.result)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             raise Unreachable("the connection has ended.") from None
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise Unreachable(f"it has sent an invalid answer to the request {method!r}.") from None
         exit_code = ExitCode.NETWORK if reply.is_network_error else ExitCode.USAGE
         raise ConfigError(printable(reply.error), exit_code)
@@ -224,7 +220,7 @@ class SshConnection:
             return Unreachable(f"zpala has not started there in time. {advice}")
         return ConfigError(
             f"zpala can't start there (exit status {status}): {last_line or 'no output'}. Check that "
-            f"its Python is 3.11 or newer. {self._zpala_advice('python3')}"
+            f"its Python is 3.14. {self._zpala_advice('python3')}"
         )
 
     def _zpala_advice(self, python: str) -> str:

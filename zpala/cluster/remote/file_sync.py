@@ -4,8 +4,6 @@ A file with a digest is written under a temporary name, and renamed once it is c
 has no digest, and only its new bytes are copied.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import re

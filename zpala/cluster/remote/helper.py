@@ -5,8 +5,6 @@ the connection. A shell waits for the node and records its exit status. If the m
 so a missing exit status means that the node has not ended by itself.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -5,8 +5,6 @@ arguments, and the helper replies. A machine is untrusted, so the launcher limit
 it with the classes below.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Any, Final
 

@@ -3,8 +3,6 @@
 A checkpoint is fetched into a hidden folder, and is renamed only after it has been verified.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A file /home/me/env.py becomes FOLDER/files/home/me/env.py there, and the node w
 the launcher's working directory. So imports and relative paths resolve as on the launcher's machine.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Sequence

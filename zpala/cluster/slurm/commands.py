@@ -5,8 +5,6 @@ squeue reports. So a copy of a run directory has no jobs. A job is also found if
 sbatch has copied the script.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re
@@ -16,7 +14,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from zpala.errors import ConfigError, NetworkError, SlurmStateUnknown, SlurmUnanswered
 from zpala.runs.log_tailing import last_lines
@@ -42,7 +40,6 @@ _SITE = re.compile(r"SBATCH_(?!(WAIT|ARRAY_INX|OUTPUT|ERROR|OPEN_MODE)$)|SLURM_(
 _HIDDEN = re.compile(r"ZPALA_|SBATCH_|SQUEUE_|SCANCEL_|SLURM_(?!CONF_SERVER|JWT)")
 _BUSY = re.compile(r"(?i)timed out|unable to contact|temporarily|zero bytes|connection|communication|standby")
 
-T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -181,7 +178,7 @@ class SlurmClient:
             raise SlurmUnanswered(f"{command[0]} has not answered within {LIMIT_S:g} s.") from None
 
 
-def call_patiently(attempt: Callable[[], T], limit_s: float, check: Callable[[], None]) -> T:
+def call_patiently[T](attempt: Callable[[], T], limit_s: float, check: Callable[[], None]) -> T:
     """Retries ``attempt`` with exponential backoff while it raises SlurmUnanswered, for up to ``limit_s``.
 
     ``check`` is called during the pauses, and may raise to cancel the retries.

@@ -13,8 +13,6 @@ It handles these signals:
 * SIGTERM and SIGUSR1 requeue the job, unless Slurm says that it was cancelled.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import math

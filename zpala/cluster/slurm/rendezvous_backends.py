@@ -4,8 +4,6 @@ These backends connect to no node, because a login machine may not reach the com
 status into the rendezvous, and Slurm reports the state of its job.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 import time

@@ -6,8 +6,6 @@ because every kind of container passes these streams through. The script forward
 for it.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import shlex
@@ -158,7 +156,7 @@ class BatchScriptSlurmClient(SlurmClient):
             os.write(1, os.fsencode(f"{_SEPARATOR}{_SEPARATOR.join(command)}\n"))
             self._unanswered += 1
             status, _, output = self._last_answer().partition(" ")
-        except (OSError, EOFError):
+        except OSError, EOFError:
             raise ConfigError(
                 "the command of --python doesn't pass on stdin and stdout, through which the job calls Slurm. "
                 "With podman or docker, add -i."

@@ -4,8 +4,6 @@ Jobs are submitted on hold. A job is released only if sbatch has returned its id
 job of the run is cancelled. So an sbatch call that timed out is safe to retry, and no job starts with old options.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import shlex
@@ -13,7 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from zpala.cluster.plan import has_submitted
 from zpala.cluster.slurm.commands import LIMIT_S, Job, RunJobCache, SlurmClient, call_patiently
@@ -35,7 +33,6 @@ _CLUSTER_OPTION = re.compile(r"(?:-M|--clusters?=)(.+)|-M|--clusters?")
 _JOB_LIMIT = re.compile(r"(Max|Grp)SubmitJob")  # The line after it is the same for all limits.
 _JOB_ID = re.compile(r"^(?:Submitted batch job )?(\d+)(?:;.*| on cluster .*)?$", re.MULTILINE)
 
-T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -194,7 +191,7 @@ class Submission:
             return False
         return not self._was_unanswered  # An unanswered sbatch request may still be queued in the controller.
 
-    def patiently(self, attempt: Callable[[], T]) -> T:
+    def patiently[T](self, attempt: Callable[[], T]) -> T:
         return call_patiently(attempt, PATIENCE_S, self._check)
 
     def _submit_once(self, rank: int, arguments: Sequence[str]) -> str:

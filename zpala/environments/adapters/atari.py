@@ -1,7 +1,5 @@
 """Atari games, in ALE's vector environment or one by one, with the same frames, lost lives and time limits."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

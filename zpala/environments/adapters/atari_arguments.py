@@ -1,7 +1,5 @@
 """The arguments of an Atari game, and which of ale-py's two environments supports them."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import gymnasium

@@ -5,8 +5,6 @@ An *environment instance* is one object of the user's code: a Gymnasium environm
 closed.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Creates an environment instance from the settings, and describes its spaces."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -3,8 +3,6 @@
 For example, ``info["is_success"]`` becomes the metric ``env/is_success``.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import re
@@ -134,5 +132,5 @@ def _number(value: Any) -> float | None:
 def _element(values: Any, index: int, length: int) -> Any:
     try:
         return values[index] if len(values) == length else None
-    except (IndexError, KeyError, TypeError):
+    except IndexError, KeyError, TypeError:
         return None

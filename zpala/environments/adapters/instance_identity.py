@@ -10,8 +10,6 @@ number of other nodes:
 | ``240..255``              | commands outside a run, such as ``zpala eval`` and ``env check`` |
 """
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import tempfile

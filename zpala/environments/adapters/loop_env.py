@@ -4,8 +4,6 @@ Each episode runs in a thread. Two queues let that thread and the caller of ``st
 until the episode's last step.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 import threading

@@ -9,8 +9,6 @@ Other environments keep a dead agent listed, and report its end again in every s
 two cases apart. So until the environment has shown a respawn, the ended agent's next step is stored as invalid.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 

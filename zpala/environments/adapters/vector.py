@@ -6,8 +6,6 @@ written with ``valid=False`` and doesn't count as an env_step. Apart from these 
 give the same transitions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

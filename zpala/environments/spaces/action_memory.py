@@ -4,8 +4,6 @@ If actions have a delayed effect, the observation isn't Markov. A critic then ca
 knows the past actions (Xia et al. 2024, arXiv 2307.12650).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -10,8 +10,6 @@ The environment always receives the shape and dtype of its own space. Actions fo
 MultiBinary is treated as a MultiDiscrete whose sizes are all 2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -25,8 +25,6 @@ The offsets of parts and the length of a row are multiples of 16 bytes, so that 
 viewed as float32.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from abc import ABC, abstractmethod
@@ -207,7 +205,7 @@ class BoxEncoder(LeafEncoder):
             largest = np.maximum(np.abs(low.astype(np.float64)), np.abs(high.astype(np.float64)))
             largest = largest.reshape(self.shape)
             if self.order is not None:
-                largest = largest.max()
+                largest = np.asarray(largest.max())
             is_scaled = (largest > 1.0) & (largest < NO_BOUND)
             self.divisors = np.where(is_scaled, largest, 1.0).astype(np.float32)
             if (self.divisors != 1.0).any():

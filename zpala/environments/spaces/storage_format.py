@@ -5,8 +5,6 @@ MultiDiscrete space are concatenated. A mask is stored in the same row as its ob
 everything that keeps an observation also keeps its mask.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from typing import Any

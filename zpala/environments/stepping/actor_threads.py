@@ -4,8 +4,6 @@ The pool gives an actor a request and its slots (columns) of the rollout, and wa
 the actor may then access these slots, until it answers on the socket. So the rollout needs no lock.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time
@@ -145,7 +143,7 @@ class ActorThread:
         if self._worker is None:
             try:
                 self._worker = WorkerProcess(self._job, self._announce, self._is_abandoned)
-            except (ConnectionError, EOFError):  # The new process or the fork server was killed.
+            except ConnectionError, EOFError:  # The new process or the fork server was killed.
                 return replace(
                     RunnerReply.empty(self._job), crashes=[self._loss("its worker ended while it was starting")]
                 )

@@ -7,8 +7,6 @@ An instance that has worked is always retried. A command ends only if
 * no episode has ever finished, because all crash in the same step.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import traceback

@@ -4,8 +4,6 @@ An ``EnvRunner`` answers each ``RunnerRequest`` with one ``RunnerReply``. It ann
 instance, and fills the reply as it goes. So if a call never returns, the results of all earlier calls are known.
 """
 
-from __future__ import annotations
-
 import random
 import resource
 import threading

@@ -1,7 +1,5 @@
 """Tracks episode returns and lengths in the pool, so they survive the loss of an instance or its worker."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -11,8 +11,6 @@ and ``recv`` collects what has finished. The pool also handles all timeouts and 
   becomes the next observation of its last step.
 """
 
-from __future__ import annotations
-
 import _thread
 import logging
 import math

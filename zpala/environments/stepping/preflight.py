@@ -5,8 +5,6 @@ everything that its environment instance has left behind: programs, ports, licen
 environment instance that waits is started once, and makes at most two steps.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress

@@ -1,7 +1,5 @@
 """Adaptive timeouts for calls of environment instances, and the backoff between retries. No I/O or clock."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ code. An actor sends a ``RunnerRequest``, and the worker answers with a ``Worker
 environment instance and at the end. So a worker that dies loses only the call that it was making.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Sets the attributes of an environment or of its wrappers, as a curriculum does."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from copy import deepcopy
 from inspect import getattr_static, isroutine

@@ -3,8 +3,6 @@
 This module needs the optional package PettingZoo, so import it only for such an environment.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Mapping
 from typing import Any

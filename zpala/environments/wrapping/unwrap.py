@@ -3,8 +3,6 @@
 PettingZoo is an optional package, so this module never imports it.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from typing import Any

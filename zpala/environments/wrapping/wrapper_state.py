@@ -9,8 +9,6 @@ state of each wrapper, and of the environment itself, is
   meets only some of these conditions could be a setting, which a checkpoint must not overwrite.
 """
 
-from __future__ import annotations
-
 import logging
 from base64 import b64decode, b64encode
 from collections import defaultdict

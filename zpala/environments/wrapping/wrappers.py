@@ -5,8 +5,6 @@ A name refers to ``gymnasium.wrappers``, or to a class in a module or file. Exam
 ``minigrid.wrappers:RGBImgObsWrapper``, ``path/to/file.py:Mine(3)``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

@@ -4,8 +4,6 @@ With 1/N of every batch and sqrt(N) times the learning rate, the average of N mo
 one node with the whole batch. ``node/loop/node_count_scaling.py`` applies this rule, or that of a growing batch.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from zpala.experience.progress_counters import ProgressCounters

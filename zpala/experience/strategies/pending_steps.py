@@ -4,8 +4,6 @@ A transition is *pending* until an update has consumed it. The *consumer offsets
 belong to the model, so they are part of checkpoints and of state transfers to peers.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable

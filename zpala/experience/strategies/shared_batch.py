@@ -10,8 +10,6 @@ too short for PPO's advantage estimates. The batch then keeps its number of new 
 by *reusing* the transitions before it. So the number of updates doesn't depend on the number of slots.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

@@ -9,8 +9,6 @@ transitions which that model has consumed: they enter none of its batches. So ``
 separately. Otherwise a slow node would lack the data to replace a peer that dies.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

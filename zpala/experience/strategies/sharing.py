@@ -5,8 +5,6 @@ node that falls behind loads the state of a neighbour. If it fell behind because
 *follower*: it makes no updates, and only collects transitions and loads its neighbours' states.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from abc import abstractmethod

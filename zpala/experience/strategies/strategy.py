@@ -17,8 +17,6 @@ slow step. The rewards of slow steps would then be missing from the returns of t
 would misjudge the actions that lead to slow steps (the task ``Roads`` in tests/benchmarks/uneven_simulator.py).
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections import Counter

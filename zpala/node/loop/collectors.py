@@ -6,8 +6,6 @@ the experience log, so the transitions may be those of any node or earlier proce
 collector at the start. Only ``HybridCollector`` switches between the two later.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol

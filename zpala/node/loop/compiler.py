@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any
 from zpala.config.sections import Config
 from zpala.errors import Error, Interrupted
 from zpala.rl.algorithm_lookup import ALGORITHMS
-from zpala.rl.learning.executor import Arguments, Executor, Fixed, Inputs, Outputs, Recordable
+from zpala.rl.learning.executor import Arguments, Executor, Fixed, Recordable
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.settings import NETWORK_NAMES
 from zpala.rl.spec import EnvironmentSpec
@@ -128,12 +128,16 @@ class Compiler(Executor):
         if self._always and self._obstacle is not None:
             self._give_up(self._obstacle)
 
-    def act(self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+    def act[Inputs: Arguments, Outputs](
+        self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed
+    ) -> Outputs:
         if self.acting_batches_vary:  # Every batch size would need its own library.
             return self.run(function, inputs, fixed)
         return self._call("acting", function, inputs, fixed)
 
-    def learn(self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+    def learn[Inputs: Arguments, Outputs](
+        self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed
+    ) -> Outputs:
         return self._call("learning", function, inputs, fixed)
 
     def updated(self, now: float) -> None:
@@ -160,7 +164,9 @@ class Compiler(Executor):
             self._job.close()
             self._job = None
 
-    def _call(self, purpose: str, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+    def _call[Inputs: Arguments, Outputs](
+        self, purpose: str, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed
+    ) -> Outputs:
         """Calls the compiled form of ``function`` if it is ready, or else runs it eagerly and measures the time.
 
         ``purpose`` is "acting" or "learning". ``Executor.run`` describes the other arguments.

@@ -6,8 +6,6 @@ successes, whatever the true rate is. An episode's start time doesn't depend on 
 that order are an unbiased sample.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Sequence
 

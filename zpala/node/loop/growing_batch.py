@@ -13,8 +13,6 @@ each step by one update (``Optimizer.delay_steps``). Its snapshots contain the s
 averages it before the node acts with it.
 """
 
-from __future__ import annotations
-
 import math
 
 # The highest factor of the learning rate with one exchange per update. With 16 nodes of pala on Breakout, it was

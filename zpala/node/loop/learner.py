@@ -1,7 +1,5 @@
 """The training loop of PAAC and PALA, which runs in the node's main thread: average, collect, learn."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

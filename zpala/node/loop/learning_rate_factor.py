@@ -17,8 +17,6 @@ nodes drift apart faster: c = (1 + a b) / (1 - a b). Here a = 1 - w n / (k (n - 
 a node's distance from the mean that remains after an update.
 """
 
-from __future__ import annotations
-
 import math
 
 from zpala.gossip.settings import MIXING_WEIGHT

@@ -5,8 +5,6 @@ Only ``algorithm.scale_with_nodes`` chooses the rule, and all nodes of a run mus
 "growing_batch", ``GrowingBatchScaling`` does. A node's cores and workers change only its number of environments.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 

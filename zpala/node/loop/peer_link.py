@@ -1,7 +1,5 @@
 """Connects the training loop and its strategy to the peers."""
 
-from __future__ import annotations
-
 from zpala.averaging.connection import GossipConnection
 from zpala.experience.log import ExperienceLog
 from zpala.gossip import messages

@@ -1,7 +1,5 @@
 """Runs the algorithm's updates with the scheduled learning rate, and checks the results."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ Log lines go to stderr and log.txt, and any thread may log. The details of the s
 only to log.txt. Rows of metrics and the summary go to stdout, and come from one thread.
 """
 
-from __future__ import annotations
-
 import logging
 import shlex
 from contextlib import suppress

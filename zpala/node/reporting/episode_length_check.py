@@ -4,8 +4,6 @@ The budget is divided among all instances. With too many instances, few episodes
 parts of an episode. The episodes that do end have lasted for much of the run, so their returns are stale.
 """
 
-from __future__ import annotations
-
 import logging
 
 EPISODES_MIN = 2  # An environment instance should finish at least this many episodes.

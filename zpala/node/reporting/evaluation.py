@@ -9,8 +9,6 @@ agent is a residual policy, the controller is the first candidate for the best m
 controller and any better model play new episodes for a final comparison (the *verdict*).
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -5,8 +5,6 @@ is that evaluations finish between checkpoints and after the last one, and that 
 them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

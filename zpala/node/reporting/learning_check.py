@@ -1,7 +1,5 @@
 """Warns once per run if it doesn't learn: all episodes have the same return, or the policy is still almost uniform."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Mapping

@@ -4,8 +4,6 @@
 answer, so requests don't delay the learner.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 import threading

@@ -3,8 +3,6 @@
 Only the main thread uses this module.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

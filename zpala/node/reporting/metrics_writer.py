@@ -1,7 +1,5 @@
 """Assembles the rows of metrics from all parts of a node, and writes them to its files and its console."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The commands that ``zpala node`` and ``zpala launch`` suggest in their last lines."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import sys

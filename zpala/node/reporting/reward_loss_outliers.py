@@ -1,7 +1,5 @@
 """Warns of large rewards, and of a reward or a loss that is far larger than usual, because they can ruin a critic."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 It also computes the configuration fingerprint: the settings that must be equal on all nodes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Opens a node's experience log with its strategy, and loads the transitions of earlier processes and runs."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -5,8 +5,6 @@ a run's config.toml, which has all settings. Combinations that can't work are er
 ``refuse_unusable_network`` and ``rl/compatibility.py``.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Gathers the facts from which ``machine_plan.py`` plans: this machine's resources, and the costs of learning."""
 
-from __future__ import annotations
-
 import torch
 
 from zpala.config.sections import Config

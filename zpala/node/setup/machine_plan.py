@@ -5,8 +5,6 @@ nodes use the cores better than a large one. The thresholds are coarse, so that 
 The functions only calculate; ``machine_facts.py`` gathers their arguments.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

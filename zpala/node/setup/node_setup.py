@@ -1,7 +1,5 @@
 """Prepares a node before it writes or connects, so that invalid input fails early."""
 
-from __future__ import annotations
-
 import logging
 import os
 import platform

@@ -1,7 +1,5 @@
 """Describes a machine's plan to the user."""
 
-from __future__ import annotations
-
 from zpala.node.setup.machine_plan import Machine, MachinePlan, Workload, busy_cores
 from zpala.rl.spec import EnvironmentSpec
 

@@ -1,7 +1,5 @@
 """Runs the preflight check of a node's environment."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from zpala.config.sections import Config

@@ -5,8 +5,6 @@ While the node has no peer, the thread also monitors the heartbeats of the other
 ``zpala.runs.rendezvous`` describes the files.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import os

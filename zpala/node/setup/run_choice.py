@@ -12,8 +12,6 @@ hosts.txt, the machine of ``zpala launch``, or "slurm". So nodes that share a fo
 same name, without clocks or locks.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import platform

@@ -1,7 +1,5 @@
 """Pure functions that choose the experience-sharing strategy, and whether the nodes write an experience log."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

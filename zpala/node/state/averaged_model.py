@@ -1,7 +1,5 @@
 """Exposes the training state to peers: the parameter vector for averaging, and the whole state for a state transfer."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ times as large as one that has seen many episodes, and with a shared batch all n
 reward scale is part of the state transfer to a joining node.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The weights or the whole training state of an earlier run, from which a new one starts (``run.init_from``)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

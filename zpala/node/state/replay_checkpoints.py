@@ -4,8 +4,6 @@ The learner blocks while the buffer is written. With ``keep_replay = "auto"``, w
 the time. So a small buffer is in every checkpoint, and a large buffer only in some and in the final one.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import shutil

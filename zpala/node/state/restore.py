@@ -1,7 +1,5 @@
 """Finds the checkpoint from which a node continues, checks it, and loads it into the training state."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ The state is copied in memory and written by another thread, so that the learner
 large to copy, so the learner blocks, without a timeout, while one is saved.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -5,8 +5,6 @@ reaches a node that joins late. Entries are sent only in a state transfer, never
 different values. An algorithm calls ``Algorithm.keep`` instead.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from dataclasses import replace

@@ -4,8 +4,6 @@ Each component of the node registers a getter and a setter for its state (``stat
 own checkpoint, another node's checkpoint, a live peer and ``run.init_from`` all supply a ``SavedState`` to ``load``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum

@@ -9,8 +9,6 @@ One update:
 Sources: Mnih et al. 2016 (arXiv 1602.01783), and PAAC of Clemente et al. 2017 (arXiv 1705.04862).
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import ClassVar, NamedTuple
 

@@ -17,8 +17,6 @@ The source is Mnih et al. 2015 (doi 10.1038/nature14236). Double Q-learning (van
 are an option.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -12,8 +12,6 @@ corrected for.
 The source is Mnih et al. 2016 (arXiv 1602.01783, section 4.3 and algorithm S2).
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Annotated
 

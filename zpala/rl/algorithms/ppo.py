@@ -27,8 +27,6 @@ Hilton et al. 2022 (arXiv 2110.00641), with truncated weights; compare Queeney e
 epoch draws as many whole columns as the new steps would fill, and some of their cells are empty.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple

@@ -18,8 +18,6 @@ scales the rewards and begins with a low temperature. Its critics have layer nor
 those of DroQ (Hiraoka et al. 2022, arXiv 2110.02034).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import ClassVar, Literal, NamedTuple

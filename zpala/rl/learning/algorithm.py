@@ -15,8 +15,6 @@ Nodes average only the parameters. A checkpoint and a node that joins late also 
 attributes that the algorithm names in ``keep``.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext

@@ -11,8 +11,6 @@ This module uses private APIs of PyTorch. So ``node/loop/compiler.py`` falls bac
 calling it raises any exception.
 """
 
-from __future__ import annotations
-
 import hashlib
 import operator
 import shutil

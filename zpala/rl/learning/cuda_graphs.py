@@ -11,8 +11,6 @@ All graphs share their memory, so a result is valid only until the next replay. 
 PyTorch's page "CUDA semantics", section "CUDA Graphs".
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 from collections import Counter
@@ -23,7 +21,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from zpala.rl.learning.executor import Arguments, Executor, Fixed, Inputs, Outputs, Recordable, same_tuple_type
+from zpala.rl.learning.executor import Arguments, Executor, Fixed, Recordable, same_tuple_type
 
 # A function runs this often before it is recorded. In these runs, CUDA's libraries choose
 # algorithms and allocate workspaces, which isn't possible while recording.
@@ -45,7 +43,7 @@ class CudaRecorder:
         self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
         self._pool = torch.cuda.graph_pool_handle()
 
-    def warm_up(self, work: Callable[[], Outputs]) -> Outputs:
+    def warm_up[Outputs](self, work: Callable[[], Outputs]) -> Outputs:
         """Runs ``work`` on the CUDA stream that will capture its graph, without capturing it yet."""
         current = torch.cuda.current_stream(self.device)
         self._stream.wait_stream(current)
@@ -54,7 +52,7 @@ class CudaRecorder:
         current.wait_stream(self._stream)
         return outputs
 
-    def record(self, work: Callable[[], Outputs]) -> Callable[[], Outputs]:
+    def record[Outputs](self, work: Callable[[], Outputs]) -> Callable[[], Outputs]:
         """Captures ``work`` as a CUDA graph without running it, or raises RuntimeError.
 
         The returned function replays the graph, and returns the same tensor objects every time.
@@ -115,7 +113,9 @@ class GraphExecutor(Executor):
         self._at_shape_limit: set[str] = set()  # functions that have reached ``SHAPES_MAX``
         self._held: dict[str, Tensor] = {}
 
-    def run(self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+    def run[Inputs: Arguments, Outputs](
+        self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed
+    ) -> Outputs:
         name = function.__qualname__
         recording = None
         if name not in self.refused:

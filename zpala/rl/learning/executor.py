@@ -1,19 +1,15 @@
 """Runs an algorithm's forward and backward passes, through an interface that allows CUDA graphs and compilation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 
 Arguments = tuple[Tensor | None, ...]
-Inputs = TypeVar("Inputs", bound=Arguments)
-Outputs = TypeVar("Outputs")
 # Tensors by name that stay at the same address on the device between calls; see ``Executor``.
 Fixed = Mapping[str, Tensor]
-Recordable = Callable[[Inputs, Fixed], Outputs]
+type Recordable[Inputs: Arguments, Outputs] = Callable[[Inputs, Fixed], Outputs]
 
 
 class Executor:
@@ -37,7 +33,9 @@ class Executor:
         self._device = device
         self.acting_batches_vary = False  # whether ``act`` gets batches of many different sizes
 
-    def run(self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+    def run[Inputs: Arguments, Outputs](
+        self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed
+    ) -> Outputs:
         """Returns ``function(inputs, fixed)``, which is valid until the executor is used again.
 
         ``inputs`` are tensors on any device, or None, and are copied. The ``fixed`` tensors are on the device already,
@@ -46,14 +44,18 @@ class Executor:
         moved = [None if tensor is None else tensor.to(self._device, non_blocking=True) for tensor in inputs]
         return function(same_tuple_type(inputs, moved), fixed)
 
-    def act(self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+    def act[Inputs: Arguments, Outputs](
+        self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed
+    ) -> Outputs:
         """Runs a function that chooses actions. It may be compiled, so it must write no tensor.
 
         The arguments and the result are as for ``run``.
         """
         return self.run(function, inputs, fixed)
 
-    def learn(self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed) -> Outputs:
+    def learn[Inputs: Arguments, Outputs](
+        self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed
+    ) -> Outputs:
         """Runs a function that computes the network's gradient. It may be compiled, so it must write nothing else.
 
         The arguments and the result are as for ``run``.
@@ -74,7 +76,7 @@ class Executor:
         """Stops any background work."""
 
 
-def same_tuple_type(inputs: Inputs, tensors: list[Tensor | None]) -> Inputs:
+def same_tuple_type[Inputs: Arguments](inputs: Inputs, tensors: list[Tensor | None]) -> Inputs:
     """Returns ``tensors`` in the same type of tuple as ``inputs``, which may be a NamedTuple."""
     tuple_type: Any = type(inputs)
     if hasattr(tuple_type, "_make"):  # a NamedTuple

@@ -4,8 +4,6 @@ An environment's epsilon changes linearly to its final value. All random numbers
 drawn at once, so that actions don't depend on how the environments are grouped.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

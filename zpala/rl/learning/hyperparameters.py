@@ -4,8 +4,6 @@ An algorithm declares its settings with their defaults in its own file, as a sub
 ``AlgorithmSettings``.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import math

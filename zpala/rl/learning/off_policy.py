@@ -1,7 +1,5 @@
 """The base class of algorithms with a replay buffer, such as DQN and SAC."""
 
-from __future__ import annotations
-
 import logging
 import time
 from abc import abstractmethod

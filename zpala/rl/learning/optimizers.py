@@ -5,8 +5,6 @@ Padding in the vector has the gradient 0, and so stays 0. Frozen parameters and 
 state don't change.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
@@ -198,7 +196,7 @@ class Adam(Optimizer):
                 amsgrad=False,
                 maximize=False,
             )
-        except (AttributeError, TypeError):
+        except AttributeError, TypeError:
             first.lerp_(gradients, 1.0 - self.MOMENTUM)
             second.lerp_(gradients.square(), 1.0 - self.BETA2)
             root = (second / (1.0 - self.BETA2**number)).sqrt_().add_(self._epsilon)

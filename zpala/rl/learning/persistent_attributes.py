@@ -1,7 +1,5 @@
 """Saves and restores, as tensors, the attributes that an algorithm has registered with ``Algorithm.keep``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from numbers import Real
 

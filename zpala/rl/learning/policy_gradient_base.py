@@ -6,8 +6,6 @@ over every sequence in the rollout, from its first state, so that gradients reac
 step of the sequence.
 """
 
-from __future__ import annotations
-
 import math
 from functools import cached_property
 from typing import NamedTuple, cast

@@ -1,7 +1,5 @@
 """The settings, the action selection and the loss that DQN and n-step Q-learning share."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import torch

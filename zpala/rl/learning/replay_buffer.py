@@ -19,8 +19,6 @@ In the shapes, N is the number of environments, and W is the number of integers 
 has one step of every environment, and a cell is one step of one environment.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping

@@ -7,8 +7,6 @@ Arrays are f32[T, N]: time first, environments second. The value after step t of
 * otherwise that of the next step; after the last step it is the value of observation T.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

@@ -1,7 +1,5 @@
 """The target network of DQN, n-step Q-learning and SAC."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import torch

@@ -8,8 +8,6 @@ time than copying the outputs.
 A sample is one step of one environment, so a rollout has T * N samples.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -55,9 +53,9 @@ class _Layer(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         cache = self.activations
         if cache is not None and cache.mode == "recall":
-            y: Tensor = _Recalled.apply(x, self.weight, self.bias, self, cache)  # type: ignore[no-untyped-call]
-            return y
-        y = super().forward(x)
+            recalled: Tensor = _Recalled.apply(x, self.weight, self.bias, self, cache)
+            return recalled
+        y: Tensor = super().forward(x)
         if cache is not None and cache.mode == "keep":
             cache.rows(self, y, y.dtype).copy_(y)
         return y

@@ -12,8 +12,6 @@ Distributions have no parameters. Callers pass the noise, so that actions don't 
 environments are grouped into batches.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

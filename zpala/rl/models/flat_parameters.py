@@ -5,8 +5,6 @@ An optimiser step, a snapshot and averaging are then one operation each. The lay
 parameters in the order of ``named_parameters``.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The core of a recurrent network: an LSTM between the trunk and the heads."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

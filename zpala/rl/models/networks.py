@@ -9,8 +9,6 @@ parameters. Unless a trunk adjusts them, biases are 0 and weights are orthogonal
 in the policy head, 1 in value heads, and sqrt 2 elsewhere.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Sequence

@@ -10,8 +10,6 @@ near 101,325 precisely enough to show a deviation of 80. All nodes have the same
 they start with the parameters of one node.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -6,8 +6,6 @@ reinforcement learning (Silver et al. 2018, arXiv 1812.06298; Johannink et al. 2
 These classes are stateless, so a node that resumes or joins late needs only the parameters.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -4,8 +4,6 @@ Their fully connected layers are stacked, so that one batched matrix product com
 both critics.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The settings of the network."""
 
-from __future__ import annotations
-
 import difflib
 from typing import Annotated, Any, Literal
 

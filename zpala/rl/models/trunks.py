@@ -4,8 +4,6 @@ Initial weights are orthogonal with the gain sqrt 2, and biases are 0. A trunk c
 ``adjust_initial_weights``.
 """
 
-from __future__ import annotations
-
 import itertools
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence

@@ -13,8 +13,6 @@ training changes must be in parameters, and the features of an observation must 
 rest of the batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from typing import Any, NoReturn

@@ -6,8 +6,6 @@ Spawned processes find the file when they unpickle its objects, because they inh
 which contains the file's folder. A folder with an ``__init__.py`` is a package, so relative imports work.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import importlib

@@ -4,8 +4,6 @@ A plain pickle would not do: its bytes also depend on the names of files and not
 numbers, on the order of sets, and on addresses in memory.
 """
 
-from __future__ import annotations
-
 import sys
 from types import CodeType
 from typing import Any

@@ -1,7 +1,5 @@
 """Loads the user's code by name, and describes its exceptions with their file and line."""
 
-from __future__ import annotations
-
 import importlib
 import traceback
 from pathlib import Path

@@ -4,8 +4,6 @@ It reads imports and metadata, not ``sys.modules``. So a launcher, a node with w
 find the same packages.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator, Sequence

@@ -104,7 +104,7 @@ def header_of(name: str) -> PickleHeader:
     pickled = pickle_of(name)
     try:
         intact = name in _names_in(pickled)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         intact = False
     if not intact:
         raise ConfigError(f"the pickle of {name} is damaged. Copy the run directory again, or pass the object itself")

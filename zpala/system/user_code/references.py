@@ -10,8 +10,6 @@
 The third form names a stored object; see ``pickled_objects.py``.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import re
@@ -76,7 +74,7 @@ class CodeReference:
                 raise ValueError("it is not one call")
             args = [ast.literal_eval(value) for value in call.args]
             return args, {str(entry.arg): ast.literal_eval(entry.value) for entry in call.keywords}
-        except (SyntaxError, ValueError):
+        except SyntaxError, ValueError:
             raise ValueError(
                 f"can't read {self.name + self.arguments!r}: "
                 "write Name or Name(key=value), with numbers, quoted strings, lists, True or None"

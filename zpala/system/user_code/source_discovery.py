@@ -100,7 +100,7 @@ def code_checksum(path: Path) -> str:
     """
     try:
         return _tree_checksum(source_bytes(path))
-    except (SyntaxError, ValueError, RecursionError):
+    except SyntaxError, ValueError, RecursionError:
         return checksum(path)
 
 
@@ -163,7 +163,7 @@ def _imported_by(source: _Source) -> Iterator[_Source]:
 def _imported_modules(code: bytes) -> tuple[str, ...]:
     try:
         tree = ast.parse(code)
-    except (SyntaxError, ValueError):  # it can't be imported either
+    except SyntaxError, ValueError:  # it can't be imported either
         return ()
     return tuple(_imports(tree))
 
