@@ -1,7 +1,5 @@
 """Generates the tables and curves of the results pages from their data: ``python -m tests.benchmarks.pages``."""
 
-from __future__ import annotations
-
 from tests.benchmarks import (
     allreduce,
     atari_games,
@@ -16,6 +14,7 @@ from tests.benchmarks import (
     scaling,
 )
 from tests.benchmarks.peers import __main__ as peers
+from tests.benchmarks.race import report as race
 from tests.benchmarks.results import RESULTS, Result, read_results, write_table
 from tests.benchmarks.suite import __main__ as suite
 from tests.benchmarks.suite import controllers
@@ -47,6 +46,7 @@ def tables() -> dict[str, dict[str, str]]:
             "same-run": same_run.table(data("same-run")),
         },
         "runtime.md": {
+            "race": race.table(data("race")),
             "peers": peers.table(data("peers")),
             "allreduce": allreduce.table(data("allreduce")),
         },
@@ -60,6 +60,7 @@ def main() -> None:
     for page, page_tables in tables().items():
         for name, table in page_tables.items():
             write_table(RESULTS / page, name, table)
+    race.draw(data("race"), RESULTS / "race.png")
     same_run.draw(data("same-run"), "film", RESULTS / "film-returns.png")
     many_simulators.draw(data("many-simulators"), "film", RESULTS / "many-simulators.png")
     scaling.draw(data("scaling"), RESULTS / "scaling.png")

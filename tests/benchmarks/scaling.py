@@ -2,7 +2,6 @@
 
     python -m tests.benchmarks.scaling speed-up    # 1, 4 and 16 nodes on three games, and further arms on Breakout
     python -m tests.benchmarks.scaling sticky      # 1 and 16 nodes on Boxing and Breakout, with sticky actions
-    python -m tests.benchmarks.scaling qbert       # one node, 10 million env_steps
     python -m tests.benchmarks.scaling minatar     # 1, 4 and 8 nodes, with and without the rule (pip install minatar)
     python -m tests.benchmarks.scaling speed-up --only Breakout-16 --seeds 1 --env-steps 100000
 
@@ -16,8 +15,6 @@ medians count.
 
 Results are appended to the data file, and those that it has are not repeated. An interrupted run begins anew.
 """
-
-from __future__ import annotations
 
 import argparse
 import math
@@ -122,7 +119,6 @@ TASKS = {
         for game in ("Boxing", "Breakout")
         for nodes in (1, 16)
     ],
-    "qbert": [Arm("Qbert", "QbertNoFrameskip-v4", 1, 10_000_000, budget=10_000_000, checkpoints=4)],
     "minatar": [
         Arm("MinAtar", "MinAtar/SpaceInvaders-v1", nodes, 300_000, 1_000_000, learner, has_rule)
         for learner in LEARNERS
@@ -351,20 +347,6 @@ def rule_table(results: Sequence[Result]) -> str:
     return markdown_table(["algorithm", "nodes", *headings], rows)
 
 
-def qbert_table(results: Sequence[Result]) -> str:
-    """Returns a row for each checkpoint of the runs on Qbert, with a column for each seed."""
-    runs = longest_runs(results, game="Qbert")
-    rows = [
-        [f"{points[0][0] / 1e6:.1f} million", *(with_error(mean, error) for _, mean, error in points)]
-        for points in zip(*(run["curve"] for run in runs), strict=False)
-    ]
-    return markdown_table(["env_steps", *(f"evaluation return, seed {run['seed']}" for run in runs)], rows)
-
-
-def with_error(mean: float, error: float) -> str:
-    return f"{number(mean)} ± {number(error)}"
-
-
 def draw(results: Sequence[Result], picture: Path) -> None:
     """Draws the evaluation returns of 1, 4 and 16 nodes over the env_steps per node, and over the estimated time."""
     from matplotlib.figure import Figure
@@ -416,8 +398,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         time_in_rounds([arm for arm in arms.values() if arm.game == game], options.data)
     measure(chosen, options.seeds, options.data, options.runs, options.episodes)
     results = read_results(options.data)
-    tables = {"qbert": qbert_table, "minatar": rule_table}
-    print(tables.get(options.task, table)(results))
+    print(rule_table(results) if options.task == "minatar" else table(results))
     draw(results, options.data.with_suffix(".png"))
 
 

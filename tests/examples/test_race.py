@@ -1,7 +1,5 @@
 """Checks the arithmetic of the race's table."""
 
-from __future__ import annotations
-
 from tests.benchmarks.race.report import table
 from tests.benchmarks.results import Result
 
@@ -30,10 +28,10 @@ def test_zpala_must_reach_the_best_peer_twice_in_a_row_and_the_peer_must_beat_ra
     ]
     assert table(results).splitlines()[2:] == [
         "| zpala | 90 ± 3, 19 ± 3 | 90 ± 3 |",
-        "| stable-baselines3 PPO | 12 ± 3 |  |",
-        "| stable-baselines3 A2C |  |  |",
+        "| stable-baselines3 PPO | 12 ± 3 | no run |",
+        "| stable-baselines3 A2C | no run | no run |",
         "| RLlib APPO | 20 ± 3 | 20 ± 3 |",
-        "| Sample Factory |  |  |",
+        "| Sample Factory | no run | no run |",
         "| random play | 9 ± 4 | 11 ± 4 |",
         "| zpala: times sooner | 7.5, not reached | no peer is clearly above random play |",
     ]

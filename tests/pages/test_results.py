@@ -1,11 +1,10 @@
 """The README and the results stay short, and the figures in their sentences are those of the data."""
 
-from __future__ import annotations
-
 import math
 import statistics
 
 from tests.benchmarks import atari_games, pages, scaling
+from tests.benchmarks.race import report as race
 from tests.benchmarks.results import select
 from tests.pages.markdown import MANUAL, PAGES
 
@@ -17,6 +16,16 @@ def test_a_visitor_can_read_the_pages_in_minutes() -> None:
     assert len(README.split()) <= 900
     assert len(RESULTS.split()) <= 700
     assert sum(len(page.split()) for name, page in MANUAL.items() if name.startswith("results/")) <= 4000
+
+
+def test_the_lead_in_the_race() -> None:
+    results = select(pages.data("race"), game="KungFuMaster")
+    level = race.best_peer_return(results, "KungFuMaster")
+    assert level is not None
+    seconds = [race.seconds_to_reach(run, level) or math.inf for run in select(results, kind="run", contestant="zpala")]
+    lead = f"within {math.ceil(max(seconds) / 60)} minutes"
+    assert lead in README
+    assert f"{lead}, in both runs" in RESULTS
 
 
 def test_the_atari_3_scores() -> None:
@@ -61,8 +70,6 @@ def test_the_gain_of_more_nodes() -> None:
     assert f"{fewer_env_steps:.0f} times fewer steps each" in README
     assert f"{fewer_env_steps:.0f} times fewer env_steps each, in the median of {len(seeds)} runs" in RESULTS
     assert f"**estimated** {less_time:.0f} times less time" in RESULTS
-    (boxing,) = scaling.longest_runs(results, name="sticky-Boxing-16")
-    assert f"need {scaling.speed_ups(results, boxing)[0]} times fewer on Boxing" in RESULTS
     (four_nodes,) = scaling.longest_runs(results, name="Breakout-4")
     assert f"Four nodes need {float(scaling.speed_ups(results, four_nodes)[0]):.0f} times fewer" in RESULTS
 

@@ -1,7 +1,5 @@
 """The table and the picture of the race."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Sequence
@@ -74,7 +72,7 @@ def table(results: Sequence[Result]) -> str:
 
     def returns(**fields: object) -> list[str]:
         runs_of_games = (select(results, game=game, **fields) for game in games)
-        return [", ".join(return_text(run["evaluation"]) for run in runs) for runs in runs_of_games]
+        return [", ".join(return_text(run["evaluation"]) for run in runs) or "no run" for runs in runs_of_games]
 
     rows = [[contestant.title, *returns(kind="run", contestant=name)] for name, contestant in CONTESTANTS.items()]
     rows.append(["random play", *returns(kind="random")])
@@ -105,7 +103,9 @@ def draw(results: Sequence[Result], picture: Path) -> None:
     games = games_of(results)
     figure = Figure(figsize=(9, 3.8), dpi=100, layout="constrained")
     (panels,) = figure.subplots(1, len(games), squeeze=False)
-    colours = {name: f"C{index}" for index, name in enumerate(CONTESTANTS)}
+    colours = {
+        name: f"C{index}" for index, name in enumerate(CONTESTANTS) if select(results, kind="run", contestant=name)
+    }
     for game, axes in zip(games, panels, strict=True):
         for name, colour in colours.items():
             if runs := select(results, kind="run", game=game, contestant=name):
