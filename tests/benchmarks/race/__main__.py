@@ -3,8 +3,8 @@
     python -m tests.benchmarks.race                     # both games; it continues where it has stopped
     python -m tests.benchmarks.race --games Breakout
 
-It needs Linux and two idle cores, for about two hours per game. It installs the other libraries, about 4 GB, into
-~/.cache/zpala-race. They are made for GPUs, and get none here.
+It needs Linux and two idle cores, for about two hours per game. It installs the other libraries into
+~/.cache/zpala-race, which takes 18 GB with a CUDA build of PyTorch. They are made for GPUs, and get none here.
 
 Each contestant runs alone, and its clock starts before its first process. zpala has its defaults. The others have their
 published Atari settings, which each file with_LIBRARY.py cites, and their schedules end with the clock. A speed trial

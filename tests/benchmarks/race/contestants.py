@@ -13,7 +13,7 @@ from tests.benchmarks.results import ROOT
 ENVIRONMENTS = Path.home() / ".cache/zpala-race"
 INSTALL_LIMIT_S = 1800.0
 
-# constraints.txt pins every package that has no version here, so all contestants share PyTorch and the emulator.
+# constraints.txt pins every package that has no version here, so all contestants share the emulator.
 REQUIREMENTS = {
     "sb3": ("torch", "ale-py", "opencv-python-headless", "stable-baselines3"),
     "rllib": (
@@ -21,10 +21,14 @@ REQUIREMENTS = {
         *("gymnasium==1.2.2", "lz4==4.4.5", "ormsgpack==1.13.1"),
     ),
     "sample_factory": (
-        *("torch", "ale-py", "sample-factory==2.1.1", "gymnasium==0.29.1", "numpy==1.26.4", "faster-fifo==1.5.2"),
-        *("huggingface_hub==0.36.2", "opencv-python==4.11.0.86", "pyglet==2.1.19", "signal-slot-mp==1.0.5"),
+        "torch==2.13.0",  # Sample Factory needs TorchScript, which PyTorch 2.16 lacks.
+        "numpy==2.3.5",  # It also uses arrays of one element as scalars, which NumPy 2.6 refuses.
+        *("ale-py", "opencv-python-headless", "colorlog", "psutil", "tensorboardx", "threadpoolctl", "wandb"),
+        *("gymnasium==0.29.1", "faster-fifo==1.5.2", "huggingface-hub==0.36.2", "signal-slot-mp==1.0.5"),
     ),
 }
+# Sample Factory asks for NumPy 1, which has no build for this Python. So its dependencies are listed above.
+WITHOUT_DEPENDENCIES = {"sample_factory": ("sample-factory==2.1.1",)}
 
 
 class Contestant(NamedTuple):
@@ -85,7 +89,7 @@ def install(library: str) -> Path:
     folder = ENVIRONMENTS / library
     python = folder / "bin/python"
     stamp = folder / "installed.txt"
-    wanted = "\n".join([*requirements, constraints])
+    wanted = "\n".join([*requirements, *WITHOUT_DEPENDENCIES.get(library, ()), constraints])
     if stamp.exists() and stamp.read_text(encoding="utf-8") == wanted:
         return python
     print(f"installing {library} into {folder}", flush=True)
@@ -94,6 +98,9 @@ def install(library: str) -> Path:
     # The speed trial compiles the few modules that are imported.
     options = ["--quiet", "--no-compile", "--constraint", str(folder / "constraints.txt")]
     subprocess.run([python, "-m", "pip", "install", *options, *requirements], check=True, timeout=INSTALL_LIMIT_S)
+    for requirement in WITHOUT_DEPENDENCIES.get(library, ()):
+        command = ["-m", "pip", "install", *options, "--no-deps", requirement]
+        subprocess.run([python, *command], check=True, timeout=INSTALL_LIMIT_S)
     # Sample Factory's signal-slot-mp installs a package named tests, which would hide this one.
     for package in folder.glob("lib/*/site-packages/tests"):
         shutil.rmtree(package)
