@@ -56,6 +56,11 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def pytest_unconfigure() -> None:
+    """Triton reports frozen objects as leaks when the process ends."""
+    gc.unfreeze()
+
+
 @pytest.fixture(autouse=True, scope="session")
 def _hangup_is_heard() -> None:
     """Under nohup it would be ignored, by this process and by all that it starts: tests set what they are about."""

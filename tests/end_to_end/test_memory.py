@@ -13,7 +13,7 @@ from zpala.runs.checkpoints import load_checkpoint
 
 pytestmark = pytest.mark.slow
 
-LIMIT_MB = 400
+LIMIT_MB = 800  # With a CUDA build of PyTorch, a healthy node has over 400 MB.
 CHUNK = frame(bytes(4000), MORE) * 500  # 2 MB
 
 
