@@ -126,3 +126,18 @@ multiprocessing.set_start_method("fork")
     assert (ended.returncode, ended.stdout) == (0, f"{start_method} 7\n"), ended.stderr
     assert not list(long.iterdir())
     assert not (working_directory / "marker").exists()
+
+
+@pytest.mark.slow
+def test_the_fork_server_does_not_show_the_arguments_of_its_parent() -> None:
+    script = """
+import sys, psutil
+from zpala.system.child_process import kill_fork_server, start_fork_server
+start_fork_server()
+print(*(word for child in psutil.Process().children() for word in child.cmdline()))
+kill_fork_server()
+assert sys.argv[1:] == ["--peers"]
+"""
+    output = subprocess.check_output([sys.executable, "-c", script, "--peers"], text=True, timeout=LIMIT_S)
+    assert "forkserver" in output
+    assert "--peers" not in output

@@ -237,14 +237,16 @@ def start_fork_server(*modules: str) -> StartMethod:
         return "spawn"
     with _lock, _main_script_hidden():
         multiprocessing.set_forkserver_preload(["zpala.system.fork_server_setup", *modules])
-        temporary_folder = tempfile.tempdir
+        temporary_folder, arguments = tempfile.tempdir, sys.argv
         try:
+            # The server's command line would repeat the arguments, so pgrep would take its children for this program.
+            sys.argv = arguments[:1]
             tempfile.tempdir = _short_path(tempfile.gettempdir())
             _with_signals_blocked(forkserver.ensure_running)
         except OSError:
             return "spawn"
         finally:
-            tempfile.tempdir = temporary_folder
+            tempfile.tempdir, sys.argv = temporary_folder, arguments
     return "forkserver"
 
 
