@@ -58,7 +58,7 @@ class WandbUpload:
             if run is None:
                 return
             run.define_metric(f"{EVAL}*", step_metric=EVAL_ENV_STEPS)
-            first_new_step = run.starting_step
+            first_new_step = run.step
             for step, values in with_growing_steps(self._rows()):
                 if step >= first_new_step:
                     run.log(values, step=step)
