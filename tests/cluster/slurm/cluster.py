@@ -42,7 +42,8 @@ class SlurmCluster:
         self.local = self._folder / "local"
         self._processes = Processes(self.home)
         compileall.compile_dir(ROOT / "zpala", quiet=1)  # The users can't write there.
-        needed = sorted({os.path.realpath(path) for path in (sys.base_prefix, sys.prefix, ROOT)})
+        folders = (sys.base_prefix, sys.prefix, str(ROOT))
+        needed = sorted({*folders, *map(os.path.realpath, folders)})  # A link may be in a private folder, too.
         try:
             command = ["bash", str(SCRIPT), str(self._folder), "start", *needed]
             subprocess.run(command, env={**os.environ, "REQUEUE_S": str(requeue_s)}, timeout=LIMIT_S, check=True)
