@@ -70,6 +70,9 @@ def test_the_gain_of_more_nodes() -> None:
     assert f"{fewer_env_steps:.0f} times fewer steps each" in README
     assert f"{fewer_env_steps:.0f} times fewer env_steps each, in the median of {len(seeds)} runs" in RESULTS
     assert f"**estimated** {less_time:.0f} times less time" in RESULTS
+    (sticky,) = scaling.longest_runs(results, name="sticky-Breakout-16")
+    assert f"{scaling.speed_ups(results, sticky)[0]} times in one run" in README
+    assert f"one run of 16 nodes needs {scaling.speed_ups(results, sticky)[0]} times fewer" in RESULTS
     (four_nodes,) = scaling.longest_runs(results, name="Breakout-4")
     assert f"Four nodes need {float(scaling.speed_ups(results, four_nodes)[0]):.0f} times fewer" in RESULTS
 
