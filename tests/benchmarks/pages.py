@@ -1,7 +1,6 @@
 """Generates the tables and curves of the results pages from their data: ``python -m tests.benchmarks.pages``."""
 
 from tests.benchmarks import (
-    allreduce,
     atari_games,
     atari_speed,
     bad_nodes,
@@ -48,7 +47,6 @@ def tables() -> dict[str, dict[str, str]]:
         "runtime.md": {
             "race": race.table(data("race")),
             "peers": peers.table(data("peers")),
-            "allreduce": allreduce.table(data("allreduce")),
         },
         "../concepts/exchange.md": {
             "faults": bad_nodes.faults_table(data("bad-nodes"), data("bad-nodes-unchecked")),
