@@ -1,6 +1,5 @@
 """Runs the user's hand-written controller (such as a PID) in the environment's process, and checks its actions."""
 
-import inspect
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
@@ -21,6 +20,7 @@ from zpala.rl.observation_layout import unpack
 from zpala.rl.spec import MASK
 from zpala.system.user_code.imports import load
 from zpala.system.user_code.references import CodeReference
+from zpala.system.user_code.signatures import signature_of
 
 ROUNDING = 1e-6  # An action may exceed a bound by this share of the bound, because of float32.
 
@@ -124,7 +124,7 @@ def _factory(name: str) -> Callable[[], Act]:
     loaded = load(reference.name)
     if isinstance(loaded, type):
         try:
-            inspect.signature(loaded).bind(*args, **kwargs)
+            signature_of(loaded).bind(*args, **kwargs)
         except TypeError as error:
             raise ConfigError(f"{error}. Give arguments as in --controller '{reference.label}(gain=2)'") from None
         return partial(loaded, *args, **kwargs)

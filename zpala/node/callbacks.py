@@ -2,7 +2,6 @@
 
 import difflib
 import functools
-import inspect
 import json
 import logging
 import math
@@ -22,6 +21,7 @@ from zpala.system.global_state import preserve_global_state
 from zpala.system.user_code.file_importer import file_label
 from zpala.system.user_code.imports import load, raised_at
 from zpala.system.user_code.references import CodeReference
+from zpala.system.user_code.signatures import signature_of
 
 _ADVICE = "Write a subclass of zpala.Callback"
 _METHODS = [name for name in vars(Callback) if name.startswith("on_")]
@@ -62,7 +62,7 @@ def find_callback(text: str) -> Callable[[], Any]:
             return lambda: loaded
         if not callable(loaded) or (isinstance(loaded, type) and not issubclass(loaded, Callback)):
             raise ConfigError(f"it is {loaded!r}. {_ADVICE}")
-        inspect.signature(loaded).bind(*args, **kwargs)
+        signature_of(loaded).bind(*args, **kwargs)
     except (ConfigError, TypeError) as error:
         raise ConfigError(f"run.callbacks: {file_label(text)}: {error}.") from error
     return functools.partial(loaded, *args, **kwargs)

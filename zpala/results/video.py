@@ -1,6 +1,5 @@
 """``zpala video``: records a run's averaged agent in full colour, with its score, as MP4 or GIF."""
 
-import inspect
 import itertools
 import logging
 import math
@@ -25,6 +24,7 @@ from zpala.runs.trained_models import load_trained
 from zpala.system.global_state import default_variables
 from zpala.system.tables_and_progress import progress
 from zpala.system.user_code.imports import describe
+from zpala.system.user_code.signatures import signature_of
 
 HEIGHT_MIN = 320  # Frames with fewer rows of pixels are enlarged by an integer factor.
 WIDTH_MIN = 160  # The score needs this many pixels.
@@ -141,7 +141,7 @@ def _with_render_mode(settings: EnvironmentConfig) -> EnvironmentConfig:
     named = resolve(settings.id)
     if isinstance(named, EnvFactory) and not any(
         parameter.name == "render_mode" or parameter.kind == parameter.VAR_KEYWORD
-        for parameter in inspect.signature(named.make).parameters.values()
+        for parameter in signature_of(named.make).parameters.values()
     ):
         raise ConfigError(
             f"{settings.label}: can't be recorded. "

@@ -5,7 +5,6 @@ A topology comes from a file that ships with zpala (``ring``), a Python file wit
 files are executed: they are the user's own code, never a peer's.
 """
 
-import inspect
 import operator
 import os
 import re
@@ -17,6 +16,7 @@ from zpala.errors import ConfigError, list_names, suggest_names
 from zpala.gossip.topology import FILE_SUFFIXES, Topology
 from zpala.system.paths import decode_text, user_path
 from zpala.system.user_code.file_importer import SNAPSHOT_VARIABLE, belongs_to_user, import_file
+from zpala.system.user_code.signatures import signature_of
 
 SIGNATURE = "def neighbours(index: int, size: int) -> set[int]"
 # ``or_more`` tries the sizes up to this one, or up to twice the number of nodes.
@@ -116,7 +116,7 @@ def _load_function(path: Path) -> _Neighbours:
     function = names.get("neighbours")
     if not callable(function):
         raise ConfigError(f"{path}: no function 'neighbours'; write: {SIGNATURE}")
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     try:
         signature.bind(0, 1)
     except TypeError:

@@ -1,6 +1,5 @@
 """Creates an environment instance from the settings, and describes its spaces."""
 
-import inspect
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -28,6 +27,7 @@ from zpala.errors import UnsupportedEnvironment
 from zpala.rl.action_spaces import Box
 from zpala.system.global_state import preserve_global_state
 from zpala.system.user_code.pickled_objects import registrations_of
+from zpala.system.user_code.signatures import signature_of
 
 
 def is_vector(settings: EnvironmentConfig) -> bool:
@@ -59,7 +59,7 @@ def is_vector(settings: EnvironmentConfig) -> bool:
 def takes_num_envs(env_id: str) -> bool:
     """Returns whether ``env_id`` names the user's factory of a vector environment."""
     named = resolve(env_id)
-    return isinstance(named, EnvFactory) and "num_envs" in inspect.signature(named.make).parameters
+    return isinstance(named, EnvFactory) and "num_envs" in signature_of(named.make).parameters
 
 
 def has_step_limit(settings: EnvironmentConfig) -> bool:
@@ -77,7 +77,7 @@ def takes_instance(env_id: str) -> bool:
     if isinstance(make, str):
         with _constructing(env_id):
             make = load_env_creator(make)
-    return make is not None and PARAMETER in inspect.signature(make).parameters
+    return make is not None and PARAMETER in signature_of(make).parameters
 
 
 def create_simulator(
