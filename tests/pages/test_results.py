@@ -19,10 +19,12 @@ def test_a_visitor_can_read_the_pages_in_minutes() -> None:
 
 
 def test_the_lead_in_the_race() -> None:
-    results = select(pages.data("race"), game="KungFuMaster")
-    level = race.best_peer_return(results, "KungFuMaster")
-    assert level is not None
-    seconds = [race.seconds_to_reach(run, level) or math.inf for run in select(results, kind="run", contestant="zpala")]
+    results = pages.data("race")
+    seconds = []
+    for run in select(results, kind="run", contestant="zpala"):
+        level = race.best_peer_return(results, run["game"])
+        assert level is not None
+        seconds.append(race.seconds_to_reach(run, level) or math.inf)
     lead = f"within {math.ceil(max(seconds) / 60)} minutes"
     assert lead in README
     assert f"{lead}, in both runs" in RESULTS
