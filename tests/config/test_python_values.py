@@ -1,21 +1,27 @@
 """Values of a Python program as settings."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import gymnasium
 import numpy as np
 import pytest
 import torch
 from gymnasium.envs.classic_control import CartPoleEnv
+from gymnasium.envs.registration import EnvSpec
 
 from tests.environments.pools import environment_spec
 from zpala import PPO, ConfigError
 from zpala.config.precedence import load_config
 from zpala.config.python_values import as_settings
+from zpala.environments.adapters.atari_arguments import atari_protocol
 from zpala.environments.adapters.create import create_simulator
 from zpala.environments.adapters.instance_identity import Instance
 from zpala.environments.settings import EnvironmentConfig
+from zpala.system.user_code.imports import load
 
 
 def cart_pole(**arguments: Any) -> CartPoleEnv:
@@ -64,3 +70,51 @@ def test_an_id_that_the_program_has_registered_works_without_the_program() -> No
     del gymnasium.registry["Own-v0"]
     assert environment_spec(config.environment.id).observation_shape == (4,)
     del gymnasium.registry["Own-v0"]
+
+
+SHORT_POLE = {"entry_point": "gymnasium.envs.classic_control:CartPoleEnv", "max_episode_steps": 5}
+FACTORY = "import gymnasium\ndef make(id='CartPole-v1'):\n    return gymnasium.make(id)\n"
+
+
+@contextmanager
+def registered(env_id: str, **fields: Any) -> Iterator[None]:
+    """Outside the block, this process has the registry of a node."""
+    with mock.patch.dict(gymnasium.registry, {env_id: EnvSpec(env_id, **fields)}):
+        yield
+
+
+@pytest.mark.parametrize(
+    ("env_id", "env", "args"),
+    [
+        ("ShortPole-v0", "ShortPole-v0", {}),
+        ("CartPole-v1", "CartPole-v1", {}),
+        pytest.param("CartPole-v1", "gymnasium:CartPole-v1", {}, marks=pytest.mark.slow),
+        pytest.param("CartPole-v1", "{folder}/factory.py:make", {}, marks=pytest.mark.slow),
+        pytest.param("ShortPole-v0", "{folder}/factory.py:make", {"id": "ShortPole-v0"}, marks=pytest.mark.slow),
+    ],
+)
+def test_a_node_gets_the_variant_that_the_program_has_registered(env_id, env, args, tmp_path):
+    (tmp_path / "factory.py").write_text(FACTORY)
+    with registered(env_id, **SHORT_POLE):
+        name = as_settings({"environment.id": env.format(folder=tmp_path), "environment.args": args})["environment.id"]
+    with mock.patch.dict(gymnasium.registry):
+        simulator = create_simulator(EnvironmentConfig(id=str(name), args=args), Instance(0, tmp_path))
+    assert simulator.env.get_wrapper_attr("_max_episode_steps") == 5
+
+
+def test_a_variant_of_an_atari_game_is_an_atari_game():
+    arguments = {"game": "pong", "repeat_action_probability": 0.5}
+    with registered("StickyPong-v0", entry_point="ale_py.env:AtariEnv", kwargs=arguments):
+        settings = as_settings({"environment.id": "StickyPong-v0"})
+    with mock.patch.dict(gymnasium.registry):
+        config = load_config(None, settings)
+        assert (config.preset, atari_protocol(config.environment)) == ("pala", "sticky actions (0.5)")
+
+
+@pytest.mark.slow
+def test_an_environment_that_a_node_can_register_itself_keeps_its_name(tmp_path):
+    (tmp_path / "self_registering.py").write_text(f"{FACTORY}gymnasium.register('Maze-v0', make)")
+    with mock.patch.dict(gymnasium.registry):
+        load(f"{tmp_path}/self_registering.py:make")
+        for name in ("CartPole-v1", "ALE/Pong-v5", f"{tmp_path}/self_registering.py:make"):
+            assert as_settings({"environment.id": name}) == {"environment.id": name}

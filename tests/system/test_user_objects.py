@@ -161,3 +161,21 @@ def test_a_name_needs_its_own_pickle() -> None:
     add_pickles({name: pickle_of(name_of(lambda: None))})
     with pytest.raises(ConfigError, match=f"{name} is damaged"):
         load(name)
+
+
+ENGINE = """
+import concurrent.futures, dataclasses, multiprocessing
+@dataclasses.dataclass
+class State:
+    level: int
+def advance(state):
+    return State(state.level + 1)
+def play():
+    with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as engine:
+        return engine.submit(advance, State(1)).result() == State(2)
+"""
+
+
+@pytest.mark.slow
+def test_a_stored_object_sends_its_functions_and_classes_to_a_process_of_its_own():
+    assert load(name_of(notebook(ENGINE)["play"]))()

@@ -91,9 +91,9 @@ def _is_plain_atari(sources: Sequence[SettingsSource]) -> bool:
     env_id = values.get("environment.id")
     if values.keys() & {"preset", "algorithm.name", "network.name"} or not isinstance(env_id, str):
         return False
-    from zpala.environments.name_resolution import is_atari
+    from zpala.environments.name_resolution import is_atari_or_variant
 
-    return is_atari(env_id)
+    return is_atari_or_variant(env_id)
 
 
 def _adapt_atari_preset(sources: Sequence[SettingsSource], algorithm: type[Algorithm]) -> SettingsSource:
@@ -106,10 +106,10 @@ def _adapt_atari_preset(sources: Sequence[SettingsSource], algorithm: type[Algor
     preset = sources[-1]
     if not any(preset.values.get(key) for key in _ATARI_ONLY):
         return preset
-    from zpala.environments.name_resolution import is_atari
+    from zpala.environments.name_resolution import is_atari_or_variant
 
     chosen = ChainMap(*(dict(source.values) for source in sources))
-    if is_atari(str(chosen["environment.id"])):
+    if is_atari_or_variant(str(chosen["environment.id"])):
         return preset
     values = {key: value for key, value in preset.values.items() if key not in _ATARI_ONLY}
     is_clipping_given = any(source.values.get("algorithm.clip_rewards") for source in sources[:-1])

@@ -1,21 +1,24 @@
 """Converts the settings that a Python program passes to the types that a run file can hold."""
 
+import functools
 import os
 from collections.abc import Mapping
 from datetime import date, time
 from enum import Enum
 from typing import Any
 
-import gymnasium
 import numpy as np
 import torch
 
 from zpala.callback import Callback
 from zpala.config.cli_options import TABLES, table_of
+from zpala.environments.registrations import ids_only_here
 from zpala.errors import ConfigError
 from zpala.rl.algorithm_lookup import ALGORITHMS
 from zpala.system.user_code.file_importer import script_attribute
+from zpala.system.user_code.imports import load
 from zpala.system.user_code.pickled_objects import names_of
+from zpala.system.user_code.references import CodeReference
 
 _LISTS_OF_CODE = ("environment.wrappers", "run.callbacks")
 
@@ -24,8 +27,31 @@ def as_settings(values: Mapping[str, object]) -> dict[str, object]:
     """Converts the settings of a Python program, by dotted name, to values that TOML can store.
 
     Functions, classes and callbacks become names by which other processes can load them. A value
-    that can't be converted or pickled raises ConfigError.
+    that can't be converted or pickled raises ConfigError. If the environment needs this program's
+    Gymnasium registrations, it is pickled with them.
     """
+    settings = _converted(values)
+    env_id = settings.get("environment.id")
+    if not isinstance(env_id, str):
+        return settings
+    args = {key: value for key, value in settings.items() if key.startswith("environment.args")}
+    ids = ids_only_here(env_id, args)
+    if not ids:
+        return settings
+    return _converted(values, _with_registrations(values["environment.id"], ids))
+
+
+def _with_registrations(env: Any, ids: list[str]) -> Any:
+    """Returns a form of the environment ``env`` whose pickle includes the registrations of the Gymnasium ``ids``."""
+    if isinstance(env, str) and CodeReference.parse(env).attribute in ids:
+        return ids[0]
+    factory = functools.partial(load(env) if isinstance(env, str) else env)
+    vars(factory)["ids"] = ids
+    return factory
+
+
+def _converted(values: Mapping[str, object], stored_env: object = None) -> dict[str, object]:
+    """Does the work of ``as_settings``. ``stored_env`` is pickled in place of the environment in ``values``."""
     lists = {
         field: value for field, value in values.items() if field in _LISTS_OF_CODE and isinstance(value, list | tuple)
     }
@@ -38,6 +64,8 @@ def as_settings(values: Mapping[str, object]) -> dict[str, object]:
         for place, value in entries.items()
         if (code_object := _code_object(place, value)) is not None
     }
+    if stored_env is not None:
+        code["environment.id"] = entries["environment.id"] = stored_env
     names = names_of(code)
     settings = {place: names.get(place) or to_builtin_types(place, value) for place, value in entries.items()}
     for field, value in lists.items():
@@ -84,21 +112,10 @@ def _shipped_name(value: object) -> object:
 def _code_object(place: str, value: object) -> Any:
     """Returns the user's function, class or callback that the setting's ``value`` is or names, or None for data.
 
-    A string counts as code only if it names something in the main script, or an environment that
-    only this program has registered. ``place`` is the setting's name.
+    A string counts as code only if it names something in the main script. ``place`` is the setting's name.
     """
     if place in TABLES or table_of(place) is not None:
         return None
     if isinstance(value, str):
-        if place == "environment.id" and _is_registered_by_program(value):
-            return value  # Its pickle includes the registration.
         return script_attribute(value)
     return value if callable(value) or isinstance(value, Callback) else None
-
-
-def _is_registered_by_program(env_id: str) -> bool:
-    """Returns whether other processes can't import the Gymnasium id's entry point: a callable, or in ``__main__``."""
-    if env_id not in gymnasium.registry:
-        return False
-    entry_point = gymnasium.registry[env_id].entry_point
-    return callable(entry_point) or str(entry_point).startswith("__main__:")

@@ -20,9 +20,11 @@ from typing import Any
 import ale_py  # The import also registers the Atari ids.
 import gymnasium
 from ale_py import roms
+from gymnasium.envs.registration import EnvSpec
 
 from zpala.errors import ConfigError, UnsupportedEnvironment
 from zpala.system.user_code.imports import AttributeNotFound, load
+from zpala.system.user_code.pickled_objects import registrations_of
 from zpala.system.user_code.references import CodeReference
 
 OLD_GYM = "use --env examples/old_gym.py:make --env-arg id=PACKAGE:NAME"
@@ -48,28 +50,58 @@ def resolve(env_id: str) -> AtariGame | EnvFactory | str:
 
     It imports the module of a name with a colon, and raises ConfigError for an unknown name.
     """
-    if is_atari(env_id):
-        env_id = env_id.removeprefix("ale_py:")
-    if ":" in env_id:
-        return _resolve_in_module(env_id)
-    if env_id in roms.get_all_rom_ids():
-        return AtariGame(env_id)
-    _register_plugin(env_id)
-    registered = gymnasium.registry.get(env_id)
-    if registered is None:
-        raise ConfigError(_unknown_name_message(env_id))
-    if is_atari(env_id):
+    if is_atari_or_variant(env_id):
+        registered = atari_registration(env_id)
+        if registered is None:
+            return AtariGame(env_id.removeprefix("ale_py:"))
+        if registered.max_episode_steps or registered.additional_wrappers:
+            raise UnsupportedEnvironment(
+                f"environment {registered.id!r}: an Atari game can't be registered with a step limit or wrappers. "
+                "Set environment.max_episode_steps or environment.wrappers instead"
+            )
         if registered.kwargs.get("obs_type", "rgb") == "ram":
             raise UnsupportedEnvironment(f"environment {env_id!r}: name the game, and add --env-arg obs_type=ram")
         return AtariGame(str(registered.kwargs["game"]))
+    if ":" in env_id:
+        return _resolve_in_module(env_id)
+    _register_plugin(env_id)
+    if env_id not in gymnasium.registry:
+        raise ConfigError(_unknown_name_message(env_id))
     return env_id
 
 
+def registration(env_id: str) -> EnvSpec:
+    """Returns the registration of an environment that ``resolve`` finds to be a Gymnasium id."""
+    named = str(resolve(env_id))
+    with registrations_of(env_id):
+        return gymnasium.registry[named]
+
+
 def is_atari(env_id: str) -> bool:
-    """Returns whether ``env_id`` names an Atari game. Unlike ``resolve``, it imports nothing."""
+    """Returns whether ``env_id`` names an Atari game. Unlike ``resolve``, it imports and unpickles nothing."""
     env_id = env_id.removeprefix("ale_py:")
     registered = gymnasium.registry.get(env_id)
-    return str(registered.entry_point).startswith(ale_py.__name__) if registered else env_id in roms.get_all_rom_ids()
+    return _runs_on_ale(registered) if registered else env_id in roms.get_all_rom_ids()
+
+
+def is_atari_or_variant(env_id: str) -> bool:
+    """Returns whether ``env_id`` names an Atari game, or a program's pickled registration of one, which it loads."""
+    return is_atari(env_id) or atari_registration(env_id) is not None
+
+
+def atari_registration(env_id: str) -> EnvSpec | None:
+    """Returns the registration of an Atari id, which the user's program may have made. A ROM's name has none."""
+    registered = gymnasium.registry.get(env_id.removeprefix("ale_py:"))
+    if CodeReference.parse(env_id).is_stored:
+        with suppress(ConfigError):  # ``resolve`` reports it.
+            if isinstance(load(env_id), str):
+                with registrations_of(env_id):
+                    registered = gymnasium.registry[load(env_id)]
+    return registered if registered and _runs_on_ale(registered) else None
+
+
+def _runs_on_ale(registered: EnvSpec) -> bool:
+    return str(registered.entry_point).startswith(ale_py.__name__)
 
 
 def _resolve_in_module(env_id: str) -> EnvFactory | str:

@@ -2,10 +2,9 @@
 
 from typing import Any, Literal
 
-import gymnasium
 from pydantic import Field, NonNegativeInt, PositiveInt, ValidationError
 
-from zpala.environments.name_resolution import AtariGame, resolve
+from zpala.environments.name_resolution import AtariGame, atari_registration, resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.wrapping.wrappers import wrapper_label
 from zpala.errors import UnsupportedEnvironment, suggest_names
@@ -70,7 +69,7 @@ def atari_arguments(settings: EnvironmentConfig) -> AtariArguments:
 
 def _registered_arguments(env_id: str) -> dict[str, Any]:
     """Returns the arguments that Gymnasium's registry has for an id. A ROM's name, such as "pong", has none."""
-    registered = gymnasium.registry.get(env_id.removeprefix("ale_py:"))
+    registered = atari_registration(env_id)
     if registered is None:
         return {}
     arguments = {name: value for name, value in registered.kwargs.items() if name in AtariArguments.model_fields}

@@ -17,7 +17,7 @@ from zpala.environments.adapters.base import EnvAdapter, SingleEnvAdapter
 from zpala.environments.adapters.instance_identity import PARAMETER, Instance
 from zpala.environments.adapters.multi_agent import PettingZooAdapter
 from zpala.environments.adapters.vector import NAME_ONE_ENVIRONMENT, VectorEnvAdapter
-from zpala.environments.name_resolution import OLD_GYM, AtariGame, EnvFactory, resolve
+from zpala.environments.name_resolution import OLD_GYM, AtariGame, EnvFactory, registration, resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.spaces.observations import describe_spaces
 from zpala.environments.spaces.storage_format import StorageFormat, spec_of
@@ -41,7 +41,7 @@ def is_vector(settings: EnvironmentConfig) -> bool:
         return not beyond_vector(settings)
     needs_single = bool(settings.wrappers or settings.worker_count)
     if isinstance(named, str):
-        registered = gymnasium.registry[named]
+        registered = registration(settings.id)
         lacks_limit = settings.max_episode_steps and not registered.max_episode_steps
         needs_seeds = settings.controller is not None  # Agent and controller must play the same episodes.
         return not (registered.vector_entry_point is None or needs_single or lacks_limit or needs_seeds)
@@ -65,7 +65,7 @@ def takes_num_envs(env_id: str) -> bool:
 def has_step_limit(settings: EnvironmentConfig) -> bool:
     """Returns whether the settings or Gymnasium's registry set ``max_episode_steps``."""
     named = resolve(settings.id)
-    registered = gymnasium.registry[named].max_episode_steps if isinstance(named, str) else None
+    registered = registration(settings.id).max_episode_steps if isinstance(named, str) else None
     return bool(settings.max_episode_steps or registered)
 
 
@@ -73,7 +73,7 @@ def takes_instance(env_id: str) -> bool:
     named = resolve(env_id)
     if isinstance(named, AtariGame):
         return False
-    make: Any = named.make if isinstance(named, EnvFactory) else gymnasium.registry[named].entry_point
+    make: Any = named.make if isinstance(named, EnvFactory) else registration(env_id).entry_point
     if isinstance(make, str):
         with _constructing(env_id):
             make = load_env_creator(make)

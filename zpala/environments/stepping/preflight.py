@@ -12,7 +12,6 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any
 
-import gymnasium
 import numpy as np
 import psutil
 from gymnasium.wrappers import TimeLimit
@@ -28,7 +27,7 @@ from zpala.environments.adapters.instance_identity import (
     temporary_instances,
 )
 from zpala.environments.adapters.loop_env import LoopEnv
-from zpala.environments.name_resolution import AtariGame, resolve
+from zpala.environments.name_resolution import AtariGame, registration, resolve
 from zpala.environments.settings import WORKERS_MAX, EnvironmentConfig, SimulatorProfile
 from zpala.environments.spaces.storage_format import StorageFormat
 from zpala.environments.stepping.actor_threads import ActorThread
@@ -349,5 +348,5 @@ def is_shipped(settings: EnvironmentConfig) -> bool:
     if any(CodeReference.parse(wrapper).place for wrapper in settings.wrappers):
         return False
     if isinstance(named, str):
-        return str(gymnasium.registry[named].entry_point).startswith("gymnasium.")
+        return str(registration(settings.id).entry_point).startswith("gymnasium.")
     return isinstance(named, AtariGame)

@@ -24,12 +24,14 @@ import inspect
 import io
 import json
 import os
+import pickle
 import re
 import sys
 import threading
 import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
@@ -37,6 +39,8 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle
 
 from zpala.errors import ConfigError
+from zpala.system.fork_safe_lock import ForkSafeLock
+from zpala.system.user_code import file_importer
 from zpala.system.user_code.file_importer import SHIPPED_VARIABLE, belongs_to_user, script_attribute, searched_first
 from zpala.system.user_code.fingerprints import fingerprint_value
 from zpala.system.user_code.references import CodeReference
@@ -50,6 +54,10 @@ _CLASS_ID = re.compile("[0-9a-f]{32}")  # cloudpickle's random id of a class
 
 _pickles: dict[str, bytes] = {}  # maps the name of each stored object to its pickle
 _lock = threading.Lock()  # held while cloudpickle's settings are changed
+# Maps the ``id`` of each function and class that was unpickled by value to its pickle, and its index in the memo.
+_origins: dict[int, tuple[bytes, int]] = {}
+_registry_lock = ForkSafeLock()
+_replaced_registrations: list[dict[str, EnvSpec]] = []  # one entry for each open block of ``registrations_of``
 
 
 @dataclasses.dataclass(frozen=True)
@@ -133,16 +141,27 @@ def registrations_of(name: str) -> Iterator[None]:
     import gymnasium
 
     stored = _unpickle(_pickles[name])[1] if CodeReference.parse(name).is_stored else {}
-    replaced = {
-        env_id: entry
-        for env_id, entry in gymnasium.registry.items()
-        if env_id in stored and entry is not stored[env_id]
-    }
-    gymnasium.registry.update(stored)
+    with _registry_lock:
+        _replaced_registrations.append({key: gymnasium.registry[key] for key in stored if key in gymnasium.registry})
+        gymnasium.registry.update(stored)
     try:
         yield
     finally:
-        gymnasium.registry.update(replaced)
+        # Threads create environments at the same time, so the last one to leave undoes the first one's change.
+        with _registry_lock:
+            gymnasium.registry.update(_replaced_registrations.pop())
+
+
+def mentioned_ids(text: bytes) -> list[str]:
+    """Returns the ids in Gymnasium's registry that the source code or pickle ``text`` may use.
+
+    Only the first word of an id has to occur, because code often composes the rest: ``f"MiniGrid-Empty-{size}-v0"``.
+    """
+    # Child processes import this module before they set the variables that NumPy reads, so
+    # Gymnasium is imported late.
+    import gymnasium
+
+    return [env_id for env_id in list(gymnasium.registry) if re.split("[-/]", env_id)[0].encode() in text]
 
 
 # ---- names ---------------------------------------------------------------------------------------
@@ -237,28 +256,58 @@ def _unpickle(pickled: bytes) -> tuple[dict[str, Any], dict[str, EnvSpec]]:
     """Returns the user's objects by name and their ``EnvSpec``s by id. Registers the ids that Gymnasium lacks."""
     import gymnasium
 
-    with searched_first(*_header(pickled).folders):
-        values, registrations = cloudpickle.loads(pickled.partition(b"\n")[2])
+    (values, registrations), _ = _load(pickled)
     for env_id, registration in registrations.items():
         gymnasium.registry.setdefault(env_id, registration)
     return dict(zip(_names_in(pickled), values, strict=True)), registrations
 
 
+@functools.cache
+def _load(pickled: bytes) -> tuple[Any, dict[int, Any]]:
+    """Returns the content of a pickle, and the unpickler's memo, which has every object in it by an index.
+
+    ``multiprocessing`` sends a function or class by its name, which those of a script lack in other processes.
+    From now on it sends their origin instead, so the user's code can use them in processes of its own.
+    """
+    unpickler = pickle.Unpickler(io.BytesIO(pickled.partition(b"\n")[2]))  # noqa: S301
+    with searched_first(*_header(pickled).folders):
+        content = unpickler.load()
+    memo: dict[int, Any] = unpickler.memo.copy()  # type: ignore[attr-defined]
+    _origins.update({id(value): (pickled, index) for index, value in memo.items() if _is_embedded(value)})
+    ForkingPickler.reducer_override = _reduce_to_origin  # type: ignore[method-assign, assignment]
+    return content, memo
+
+
+def _is_embedded(value: Any) -> bool:
+    """Returns whether ``value`` is a function or class that its module doesn't have under its name."""
+    if not isinstance(value, type | FunctionType):
+        return False
+    named: Any = sys.modules.get(value.__module__)
+    for name in value.__qualname__.split("."):
+        named = getattr(named, name, None)
+    return named is not value
+
+
+def _reduce_to_origin(_pickler: ForkingPickler, value: Any) -> Any:
+    origin = _origins.get(id(value))
+    return NotImplemented if origin is None else (_from_origin, origin)
+
+
+def _from_origin(pickled: bytes, index: int) -> Any:
+    _unpickle(pickled)  # It registers the environments.
+    return _load(pickled)[1][index]
+
+
 def _registrations(body: bytes) -> dict[str, EnvSpec]:
     """Returns the entries of Gymnasium's registry that the pickle ``body`` may use.
 
-    The entries are pickled, too, because other processes haven't registered them. Only the first word of
-    an id has to occur in the pickle, because code often composes the rest:
-    ``f"MiniGrid-Empty-{size}-v0"``.
+    The entries are pickled, too, because other processes haven't registered them.
     """
-    # Child processes import this module before they set the variables that NumPy reads, so
-    # Gymnasium is imported late.
     import gymnasium
 
     registrations = {}
-    for env_id, registration in dict(gymnasium.registry).items():
-        if re.split("[-/]", env_id)[0].encode() not in body:
-            continue
+    for env_id in mentioned_ids(body):
+        registration = gymnasium.registry[env_id]
         entry_point = registration.entry_point
         if isinstance(entry_point, str):
             entry_point = script_attribute(entry_point) or entry_point
@@ -271,10 +320,12 @@ def _scripts_by_value() -> Iterator[None]:
     """Makes cloudpickle embed the code of running scripts in the pickles made in the block.
 
     Otherwise unpickling would import such a script, and so run it again. By default cloudpickle
-    embeds only ``__main__``, not the other modules whose top-level code is calling zpala.
+    embeds only ``__main__``, not the other modules whose top-level code is calling zpala. The files that zpala has
+    imported by their path are embedded, too, because their module names differ between machines.
     """
+    by_path = {name for name in list(sys.modules) if name.startswith(f"{file_importer.__name__}.")}
     with _lock, ExitStack() as registered:
-        for name in _scripts() - {"__main__"} - cloudpickle.list_registry_pickle_by_value():
+        for name in (_scripts() | by_path) - {"__main__"} - cloudpickle.list_registry_pickle_by_value():
             module = sys.modules.get(name)
             # In a main process, ``__mp_main__`` is only an alias of ``__main__``.
             if module is not None and module.__name__ == name:
