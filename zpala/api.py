@@ -96,8 +96,9 @@ def evaluate(
     *,
     episodes: int = 30,
     checkpoint: str | None = None,
+    all_nodes: bool = False,
     controller: Code | ArrayLike | None = None,
-    stochastic: bool = False,
+    stochastic: bool | None = None,
     seed: int = 0,
     env: Code | None = None,
     env_args: Mapping[str, object] | None = None,
@@ -105,19 +106,21 @@ def evaluate(
     network: Code | None = None,
     trust: bool = False,
 ) -> Evaluation:
-    """Plays episodes with the trained agents of a run, as ``zpala eval`` does.
+    """Plays episodes with the trained agent of a run, as ``zpala eval`` does.
 
-    For a run directory, it evaluates the agent of every node and the average of their parameters.
+    For a run directory, the agent has the average of all nodes' parameters.
 
     Args:
         run: A run directory, the folder of one node, or one checkpoint.
         episodes: Number of episodes per agent.
         checkpoint: "best" for the model with the best evaluation during training, or the name of a
             checkpoint's folder. By default, the newest checkpoint.
+        all_nodes: Whether to evaluate the agent of each node, too.
         controller: Another controller to compare with: a function from observation to action, a class, or a
             constant action. A residual policy still acts on top of the controller that it was trained with.
-        stochastic: Whether to sample actions instead of taking the best one.
-        seed: Seed of the environments. Their seeds always differ from those of training.
+        stochastic: True samples actions, and False takes the best one. By default, the run's
+            ``run.eval_stochastic`` decides.
+        seed: Seed of the environments and of sampled actions. The episodes always differ from those of training.
         env: An environment that replaces the run's.
         env_args: Arguments of the environment that differ from the run's.
         algorithm: An algorithm class that replaces the run's.
@@ -126,7 +129,7 @@ def evaluate(
             on this machine.
 
     Returns:
-        The scores of all agents. The score of the average, if there is one, comes last. With a
+        The scores. That of the run's agent comes last. With a
         controller, ``comparison`` says whether the agent is better.
 
     Raises:
@@ -144,7 +147,7 @@ def evaluate(
     overrides = _overrides(env, algorithm, network, env_args, controller)
     return evaluate_runs(
         [Path(run)],
-        EvaluationOptions(index(episodes), stochastic=stochastic, seed=index(seed)),
+        EvaluationOptions(index(episodes), stochastic=stochastic, seed=index(seed), all_nodes=all_nodes),
         checkpoint=checkpoint,
         overrides=overrides,
         trust=trust,
@@ -156,7 +159,7 @@ def load_policy(
     *,
     node: str | None = None,
     checkpoint: str | None = None,
-    stochastic: bool = False,
+    stochastic: bool | None = None,
     seed: int = 0,
     env: Code | None = None,
     algorithm: Code | None = None,
@@ -171,7 +174,8 @@ def load_policy(
             nodes' parameters.
         checkpoint: "best" for the model with the best evaluation during training, or the name of a
             checkpoint's folder. By default, the newest checkpoint.
-        stochastic: Whether to sample actions instead of taking the best one.
+        stochastic: True samples actions, and False takes the best one. By default, the run's
+            ``run.eval_stochastic`` decides.
         seed: Seed for sampling actions.
         env: An environment that replaces the run's.
         algorithm: An algorithm class that replaces the run's.
@@ -239,6 +243,7 @@ def plot_episode(
     out: AnyPath | None = None,
     *,
     show: str | Sequence[str] = (),
+    stochastic: bool | None = None,
     seed: int = 0,
     controller: Code | ArrayLike | None = None,
     env_args: Mapping[str, object] | None = None,
@@ -254,6 +259,8 @@ def plot_episode(
         show: The quantities to draw, such as "action" or "observation.tank*". By default, the first
             few observations, actions and numbers in ``info``, and the reward. Names with commas between them,
             such as "observation.level,observation.target", share a panel.
+        stochastic: True samples actions, and False takes the best one. By default, the run's
+            ``run.eval_stochastic`` decides.
         seed: Seed of the episode, which is the same for the agent and the controller.
         controller: Another controller to compare with.
         env_args: Arguments of the environment that differ from the run's.
@@ -275,7 +282,9 @@ def plot_episode(
     file = result_path(Path(run), "episode.png") if out is None else Path(out)
     patterns = [show] if isinstance(show, str) else show
     overrides = _overrides(None, None, None, env_args, controller)
-    draw_episode(Path(run), file, show=patterns, seed=index(seed), overrides=overrides, trust=trust)
+    draw_episode(
+        Path(run), file, show=patterns, seed=index(seed), stochastic=stochastic, overrides=overrides, trust=trust
+    )
     return file
 
 
@@ -285,6 +294,7 @@ def video(
     *,
     episodes: int = 1,
     checkpoint: str | None = None,
+    stochastic: bool | None = None,
     seed: int = 0,
     env: Code | None = None,
     algorithm: Code | None = None,
@@ -302,7 +312,9 @@ def video(
         episodes: Number of episodes to record.
         checkpoint: "best" for the model with the best evaluation during training, or the name of a
             checkpoint's folder. By default, the newest checkpoint.
-        seed: Seed of the environment.
+        stochastic: True samples actions, and False takes the best one. By default, the run's
+            ``run.eval_stochastic`` decides.
+        seed: Seed of the environment and of sampled actions.
         env: An environment that replaces the run's.
         algorithm: An algorithm class that replaces the run's.
         network: A network class that replaces the run's.
@@ -331,6 +343,7 @@ def video(
         episodes=index(episodes),
         checkpoint=checkpoint,
         seed=index(seed),
+        stochastic=stochastic,
         overrides=overrides,
         trust=trust,
     )

@@ -95,7 +95,9 @@ def train(arm: str, count: int, seed: int, env_steps: int, episodes: int) -> Res
             arguments = f"'{nodes.folder}/ledger', {updates}, {groups}, {rank >= count - groups}"
             nodes.start(rank, *options, "--callback", f"{__file__}:Pace({arguments})")
         nodes.wait(ExitCode.STOPPED)
-        *scores, average = zpala.evaluate(nodes.folder / "run", episodes=episodes, stochastic=True).scores
+        *scores, average = zpala.evaluate(
+            nodes.folder / "run", episodes=episodes, all_nodes=True, stochastic=True
+        ).scores
         scores.sort(key=lambda score: int(score.node.removeprefix("n")))
         results = [
             {"return": round(score.mean, 2), "distance": round(score.distance, 5), **counters(nodes.rows(rank))}

@@ -120,7 +120,7 @@ def test_a_run_names_the_settings_that_it_needs_and_resumes_with_them(processes:
     sampled = processes("launch", "run", "--resume", "--total-env-steps", 4000, "--set", "run.eval_stochastic=true")
     assert sampled.end() == 0, sampled.text
     sampled.wait_for(r"evaluation return 2000.* with sampled actions; the best model, at 4,0")
-    sampled.wait_for("eval run/best --stochastic$")
+    sampled.wait_for("eval run/best$")
     assert "run.eval_stochastic=true" not in sampled.text
 
 

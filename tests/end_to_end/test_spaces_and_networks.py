@@ -236,7 +236,7 @@ def actions_of(policy: Callable[[Any], Any], combination: Combination) -> list[f
 
 def check_policy(run: zpala.Run, combination: Combination) -> list[float]:
     """Every agent has learned, and ``load_policy`` chooses the actions of ``evaluate``. Returns these actions."""
-    evaluation = zpala.evaluate(run, episodes=2, env_args={"cues": CUES})
+    evaluation = zpala.evaluate(run, episodes=2, all_nodes=True, env_args={"cues": CUES})
     assert not evaluation.missing
     assert min(score.mean for score in evaluation.scores) > LEARNED, evaluation
     average = evaluation.scores[-1]

@@ -36,7 +36,7 @@ def test_a_run_file_runs_and_is_evaluated(tmp_path: Path, name: str, nodes: int,
         assert (run / f"nodes/n{index}/checkpoints/final/model.safetensors").is_file()
         assert rows[-1].get("gossip/averaged", 0) == nodes - 1
     if name == "cartpole":
-        document = json.loads(stdout_of("eval", run, "--episodes", 2, "--json", cwd=ROOT))
+        document = json.loads(stdout_of("eval", run, "--episodes", 2, "--all-nodes", "--json", cwd=ROOT))
         assert [score["node"] for score in document["scores"]] == ["n0", "n1", "average"]
         assert document["max_distance"] <= 0.01
 

@@ -49,11 +49,11 @@ def test_details_go_only_to_the_file_until_the_first_progress(
 
 
 def test_a_missed_target_names_the_evaluation_and_a_larger_budget(capsys: pytest.CaptureFixture[str]) -> None:
-    config = load_config(None, {"run.total_env_steps": 500, "run.eval_every": 100, "run.eval_stochastic": True})
+    config = load_config(None, {"run.total_env_steps": 500, "run.eval_every": 100})
     with Console() as console:
         console.next_commands(config, Path("a b"), ExitCode.TARGET_MISSED, has_best=True)
     evaluation, extension = capsys.readouterr().out.splitlines()
-    assert evaluation.endswith("zpala eval 'a b/best' --stochastic")
+    assert evaluation.endswith("zpala eval 'a b/best'")
     assert extension == "to continue, add --run-dir 'a b' --resume auto --total-env-steps 1000"
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import random
 import shutil
 import threading
 import warnings
@@ -14,6 +15,7 @@ from typing import Any
 import gymnasium
 import numpy as np
 import pytest
+import torch
 from gymnasium.wrappers import NormalizeReward, TimeLimit
 from numpy.typing import NDArray
 from typer.testing import CliRunner
@@ -89,7 +91,9 @@ def play(config: Config, parameters: dict[str, NDArray[np.float32]], **options: 
 
 
 def evaluated(runs: list[Path], episodes: int, seed: int = 0, **selection: Any) -> Evaluation:
-    return evaluate_runs(runs, EvaluationOptions(episodes, seed=seed), **selection)
+    """Plays every node of one run, so that the scores show which nodes count."""
+    options = EvaluationOptions(episodes, seed=seed, all_nodes=not are_separate_runs(runs))
+    return evaluate_runs(runs, options, **selection)
 
 
 def parameters_of(config: Config, seed: int) -> dict[str, NDArray[np.float32]]:
@@ -137,6 +141,59 @@ def run(tmp_path: Path) -> Path:
     for index in range(2):
         save(tmp_path / "run", f"n{index}", config, parameters_of(config, index))
     return tmp_path / "run"
+
+
+def test_only_the_average_plays_by_default(run: Path) -> None:
+    def document(*options: str) -> Any:
+        return json.loads(CliRunner().invoke(app, ["eval", str(run), "--episodes", "2", "--json", *options]).stdout)
+
+    default, all_nodes = document(), document("--all-nodes")
+    assert [score["node"] for score in all_nodes["scores"]] == ["n0", "n1", MEAN]
+    assert default == {**all_nodes, "scores": all_nodes["scores"][-1:]}
+    assert "--all-nodes" in evaluate_runs([run], EvaluationOptions(1)).table()
+
+
+def test_nodes_that_never_averaged_their_models_all_play(run: Path) -> None:
+    change_manifest(run, settings={**load_trained(run).manifest.settings, "gossip.enabled": False})
+    assert [score.node for score in evaluate_runs([run], EvaluationOptions(1)).scores] == ["n0", "n1", MEAN]
+
+
+def test_runs_with_different_numbers_of_nodes_are_no_seeds(tmp_path: Path) -> None:
+    """Each directory has the files of one node, as if the others had failed."""
+    for seed, nodes in ((1, 2), (2, 2), (3, 4)):
+        config = configure().with_run(seed=seed)
+        save(tmp_path / str(seed), "n0", config, parameters_of(config, seed))
+        (tmp_path / str(seed) / "hosts.txt").write_text("".join(HOSTS.splitlines(keepends=True)[:nodes]))
+    assert evaluated([tmp_path / "1", tmp_path / "2"], episodes=1).scores[-1].node == "2 seeds"
+    with pytest.raises(RunDirectoryError, match="differ in more than their seeds: nodes 2 -> 4"):
+        evaluated([tmp_path / "1", tmp_path / "3"], episodes=1)
+    with pytest.raises(ConfigError, match="--all-nodes compares the nodes of one run"):
+        evaluate_runs([tmp_path / "1", tmp_path / "2"], EvaluationOptions(1, all_nodes=True))
+
+
+class GlobalDice(Lengths):
+    """Its constructor and its steps draw from the global generators of Python, NumPy and PyTorch."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._offset = random.random()
+
+    def step(self, action: np.int64) -> Any:
+        return np.zeros(2, np.float32), self._offset + np.random.rand(), True, False, {"die": torch.rand(()).item()}
+
+
+def test_an_environment_with_global_generators_repeats_and_the_caller_keeps_its_own() -> None:
+    config = configure(f"{__name__}:GlobalDice")
+    parameters = parameters_of(config, 0)
+    state = torch.get_rng_state(), random.getstate()
+    first = play(config, parameters, episodes=4, num_envs=2, seed=1)
+    assert torch.equal(torch.get_rng_state(), state[0])
+    assert random.getstate() == state[1]
+    random.random(), np.random.rand(), torch.rand(())
+    assert play(config, parameters, episodes=4, num_envs=2, seed=1) == first
+    other = play(config, parameters, episodes=4, num_envs=2, seed=2)
+    assert len({episode.return_ for episode in first + other}) == 8
+    assert len({episode.metrics["env/die"] for episode in first + other}) == 8
 
 
 def test_every_node_and_the_mean_play(run: Path) -> None:
@@ -351,7 +408,7 @@ def test_a_node_of_another_run_is_not_in_the_average(tmp_path: Path) -> None:
 def test_runs_given_twice_count_once_and_different_runs_are_refused(run: Path) -> None:
     (run.parent / "latest").symlink_to(run)
     assert len(evaluated([run, run.parent / "latest"], episodes=1).scores) == 3
-    save(run.parent / "other", "n0", configure(), parameters_of(configure(), 2))
+    shutil.copytree(run, run.parent / "other")
     repeated = evaluated([run, run.parent / "other"], episodes=1)
     assert (len(repeated.scores), "repeats the settings and the seed" in repeated.missing[0]) == (1, True)
     save(run.parent / "third", "n0", configure(LENGTHS), parameters_of(configure(LENGTHS), 2))

@@ -105,6 +105,20 @@ def test_the_file_gives_the_results_of_pytorch(settings: dict[str, Any], tmp_pat
     assert {each.shape[0] for each in (*session.get_inputs(), *session.get_outputs())} == {"batch"}
 
 
+def test_a_run_that_samples_exports_its_best_action_and_the_probabilities(tmp_path: Path) -> None:
+    text = export(untrained(tmp_path, "image", "multi_discrete", masked=True), tmp_path / "policy.onnx")
+    assert "sample from the output probabilities" in text
+    images = np.random.default_rng(0).integers(10, size=(20, 12, 10, 3), dtype=np.int32)
+    inputs = {"observation": images, "action_mask": np.tile(np.int8([1, 0, 1, 1, 1]), (20, 1))}
+    session = onnxruntime.InferenceSession(tmp_path / "policy.onnx")
+    actions, logits, probabilities = session.run(["action", "policy", "probabilities"], inputs)
+    assert not probabilities[:, 1].any(), "the mask forbids this action"
+    for choice, columns in enumerate((slice(3), slice(3, 5))):
+        weights = np.exp(logits[:, columns])
+        assert probabilities[:, columns] == pytest.approx(weights / weights.sum(axis=1, keepdims=True), abs=1e-5)
+        assert np.array_equal(actions[:, choice], weights.argmax(axis=1))
+
+
 def test_a_script_uses_the_file_and_a_wrong_one_is_not_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     settings: dict[str, Any] = {
         "algorithm__name": "dqn",
@@ -127,7 +141,7 @@ def test_a_script_uses_the_file_and_a_wrong_one_is_not_written(tmp_path: Path, m
     monkeypatch.setattr("zpala.results.onnx_export.load_agent", load_while_training)
     text = export(run / "nodes/n0/checkpoints/final", file)
     assert "policy for tests.results.test_onnx_export:Random in NormalizeReward\n" in text
-    assert "not in the file: the sampling of run.eval_stochastic" in text
+    assert "not in the file: the sampling of this run's actions" in text
     monkeypatch.undo()
     session = onnxruntime.InferenceSession(file)
     actions = session.run(["action"], {"observation": np.random.default_rng(1).normal(size=(50, 3))})[0]

@@ -37,6 +37,14 @@ Controller = Annotated[
         "a constant action such as 0 or [0,0.5], or none.",
     ),
 ]
+Stochastic = Annotated[
+    bool | None,
+    typer.Option(
+        "--stochastic/--greedy",
+        help="Sample actions (Q-learning uses epsilon 0.05), or take the best one (default: the run's "
+        "run.eval_stochastic).",
+    ),
+]
 Axis = StrEnum("Axis", ["env_steps", "env_steps_per_node", "minutes"])
 
 
@@ -47,18 +55,14 @@ def evaluate(
     ],
     episodes: Annotated[int, typer.Option(metavar="N", min=1, help="Episodes per agent.")] = 30,
     node: Annotated[str | None, typer.Option(metavar="NAME", help="Evaluate only this node.")] = None,
+    all_nodes: Annotated[bool, typer.Option("--all-nodes", help="Also evaluate the agent of each node.")] = False,
     checkpoint: Checkpoint = None,
     env_arg: ChangedEnvArgs = None,
     controller: Controller = None,
-    stochastic: Annotated[
-        bool,
-        typer.Option(
-            "--stochastic", help="Sample actions instead of taking the best one. Q-learning uses epsilon 0.05."
-        ),
-    ] = False,
+    stochastic: Stochastic = None,
     seed: Annotated[
         int,
-        typer.Option(metavar="N", min=0, help="Seed of the environments; they always differ from those of training."),
+        typer.Option(metavar="N", min=0, help="Seed of the episodes; they always differ from those of training."),
     ] = 0,
     device: Annotated[str, typer.Option(metavar="NAME", help="cpu, cuda or cuda:1.")] = "cpu",
     num_envs: Annotated[
@@ -73,9 +77,9 @@ def evaluate(
     as_json: Json = False,
     trust: Trust = False,
 ) -> None:
-    """Evaluate the trained agents of a run.
+    """Evaluate the trained agent of a run.
 
-    The agent of every node plays, and so does the average of their parameters. Runs that differ
+    The agent has the average of the nodes' parameters, as in a video or an export. Runs that differ
     only in their seeds get one row each, and one for all of them. A controller plays the same episodes,
     and the last lines say whether the agent is better. Several games get one table each, and Atari games
     a summary of their human-normalised scores.
@@ -86,23 +90,27 @@ def evaluate(
         from zpala.results.multi_game_eval import evaluate_games
     evaluation = evaluate_games(
         runs,
-        EvaluationOptions(episodes, stochastic=stochastic, seed=seed, device=device, num_envs=num_envs),
+        EvaluationOptions(
+            episodes, stochastic=stochastic, seed=seed, device=device, num_envs=num_envs, all_nodes=all_nodes
+        ),
         node=node,
         checkpoint=checkpoint,
         overrides=overrides,
         trust=trust,
     )
     advice = []
-    # zpala plot --episode can reproduce only the greedy episodes of a single run.
+    # zpala plot --episode can reproduce only the episodes of a single run.
     if (
         isinstance(evaluation, Evaluation)
         and evaluation.comparison is not None
         and len(runs) == 1
-        and not (node or stochastic)
+        and not node
         and checkpoint in (None, "best")
     ):
         words = [str(runs[0] / (checkpoint or "")), *(f"--env-arg={text}" for text in env_arg or ())]
         words += [f"--controller={controller}"] if controller else []
+        if stochastic is not None:
+            words.append("--stochastic" if stochastic else "--greedy")
         words += ["--trust"] if trust else []
         advice = evaluation.comparison.next_steps(lambda name: shlex.join(["zpala", name, *words]))
     print_result(evaluation.json() if as_json else "\n".join([evaluation.table(), *advice]))
@@ -147,6 +155,7 @@ def plot(
     seed: Annotated[
         int, typer.Option(metavar="N", min=0, max=2**31 - 1, help="With --episode: the seed of the scenario.")
     ] = 0,
+    stochastic: Stochastic = None,
     controller: Controller = None,
     env_arg: ChangedEnvArgs = None,
     trust: Trust = False,
@@ -165,10 +174,16 @@ def plot(
             from zpala.runs.checkpoints import result_path
         out = out or result_path(runs[0], "episode.png")
         overrides = _overrides(env_arg, controller)
-        print_result(draw_episode(runs[0], out, show=show or (), seed=seed, overrides=overrides, trust=trust))
+        print_result(
+            draw_episode(
+                runs[0], out, show=show or (), seed=seed, stochastic=stochastic, overrides=overrides, trust=trust
+            )
+        )
         return
     if show or seed or controller or env_arg:
         raise ConfigError("--show, --seed, --controller and --env-arg are for the plot of an episode. Add --episode.")
+    if stochastic is not None:
+        raise ConfigError("--stochastic and --greedy are for the plot of an episode. Add --episode.")
     from zpala.results.plot import plot_runs
 
     print_result(
@@ -186,10 +201,8 @@ def video(
     seconds: Annotated[
         float, typer.Option(metavar="X", min=0.1, help="Longest duration in seconds; a GIF has at most 20 s.")
     ] = 60.0,
-    seed: Annotated[int, typer.Option(metavar="N", min=0, help="Seed of the environment.")] = 0,
-    stochastic: Annotated[
-        bool, typer.Option("--stochastic", help="Sample actions instead of taking the best one.")
-    ] = False,
+    seed: Annotated[int, typer.Option(metavar="N", min=0, help="Seed of the environment and of sampled actions.")] = 0,
+    stochastic: Stochastic = None,
     checkpoint: Checkpoint = None,
     env_arg: ChangedEnvArgs = None,
     trust: Trust = False,

@@ -98,10 +98,11 @@ class RunConfig(Section):
         None, ge=1, description="Evaluate the model every N env_steps of all nodes together, and keep the best model."
     )
     eval_episodes: int = Field(10, ge=1, description="Number of episodes in each evaluation, also of the controller.")
-    eval_stochastic: bool = Field(
-        False,
-        description="Sample actions in evaluations instead of taking the best one, like zpala eval --stochastic. "
-        "Exported policies still take the best action.",
+    eval_stochastic: bool | Literal["auto"] = Field(
+        "auto",
+        description="Sample actions instead of taking the best one, in evaluations, videos and loaded policies. "
+        "auto: a2c and ppo sample if they see images, have discrete actions, and correct no controller. "
+        "A resumed run keeps the choice that it began with.",
     )
     eval_envs: int | None = Field(
         None,
@@ -167,7 +168,7 @@ class RunConfig(Section):
 
     @model_validator(mode="after")
     def _check_evaluation(self) -> RunConfig:
-        for name in ("eval_patience", "eval_stochastic", "eval_args", "best_by"):
+        for name in ("eval_patience", "eval_args", "best_by"):
             default = RunConfig.model_fields[name].get_default(call_default_factory=True)
             if self.eval_every is None and getattr(self, name) != default:
                 raise ValueError(

@@ -66,7 +66,7 @@ from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder
 from zpala.runs.code_trust import note_as_trusted
 from zpala.runs.directory import STOP_REQUEST, ResumeMode, create_node_directory
 from zpala.runs.log_file import FOLLOWED_VARIABLE
-from zpala.runs.manifest import add_revision, newest_manifest
+from zpala.runs.manifest import add_revision, continuing_run, newest_manifest
 from zpala.runs.metrics_log import MetricsLog
 from zpala.runs.wandb_upload import WandbUpload
 from zpala.system.logging_setup import DETAIL, restore_loggers
@@ -222,7 +222,7 @@ class Node:
             self._state.load(setup.initial)
             _log.info("starting with the weights of %s", run.init_from, extra=DETAIL)
         note_as_trusted(setup.manifest)
-        self._manifest = add_revision(self._directory.path, setup.manifest)
+        self._manifest = add_revision(self._directory.path, continuing_run(setup.run, setup.manifest))
 
     def _start_collecting(self) -> None:
         """Starts the environments, and centres a new model's observation normaliser on their first observations."""

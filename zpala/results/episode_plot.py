@@ -25,6 +25,7 @@ from zpala.results.output_files import points_file, writing
 from zpala.results.plot import COLOURS, GREY, check_picture, drawing
 from zpala.results.rollouts import (
     PolicyStep,
+    action_sampler,
     compare_with_training,
     controller_turns,
     load_agent,
@@ -68,6 +69,7 @@ def draw_episode(
     *,
     show: Sequence[str] = (),
     seed: int = 0,
+    stochastic: bool | None = None,
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
 ) -> str:
@@ -83,9 +85,12 @@ def draw_episode(
     configs = zip(
         (AGENT, CONTROLLER), settings_for_comparing(trained.manifest, run, overrides, trust=trust), strict=True
     )
+    sampler = action_sampler(trained.manifest, stochastic, seed)
     with progress(f"playing {settings.label}"):
         traces = {
-            player: _play(trained._replace(config=config), player, seed, limit) for player, config in configs if config
+            player: _play(trained._replace(config=config), player, seed, sampler, limit)
+            for player, config in configs
+            if config
         }
     found = dict.fromkeys(name for trace in traces.values() for point in trace.points for name in point)
     names = sorted(found, key=lambda name: list(SHOWN).index(_group(name)))
@@ -117,7 +122,7 @@ def draw_episode(
     return "\n".join([*labels.values(), *hint, f"picture: {out}", f"points:  {points}"])
 
 
-def _play(trained: TrainedModel, player: str, seed: int, limit: float) -> EpisodeTrace:
+def _play(trained: TrainedModel, player: str, seed: int, sampler: torch.Generator | None, limit: float) -> EpisodeTrace:
     """Plays one episode from ``reset(seed=seed)``. ``player`` selects the agent or the hand-written controller."""
     config, parameters, wrapper_states, manifest = trained
     settings = config.environment
@@ -129,7 +134,7 @@ def _play(trained: TrainedModel, player: str, seed: int, limit: float) -> Episod
             return _record(controller_turns(pool), pool, limit)
         compare_with_training(config, pool.format.spec, manifest)
         agent = load_agent(config, pool.format.spec, parameters, torch.device("cpu"))
-        return _record(turns(agent, pool, None), pool, limit)
+        return _record(turns(agent, pool, sampler), pool, limit)
 
 
 def _record(steps: Iterator[PolicyStep], pool: EnvironmentPool, limit: float) -> EpisodeTrace:

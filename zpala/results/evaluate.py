@@ -1,4 +1,4 @@
-"""``zpala eval``: evaluates the agent of every node, and the average of their parameters.
+"""``zpala eval``: evaluates the average of the nodes' parameters, and on request the agent of every node.
 
 It also measures how far the nodes' parameters are from that average. It reads run directories and
 writes nothing. All agents get the same seeds, which differ from those of training. Each environment
@@ -129,14 +129,16 @@ class Evaluation:
     Attributes:
         environment: The environment's id.
         greedy: Whether the agents took their best actions instead of sampling them.
-        scores: One score per node. With several nodes, the score of their average follows as the
-            last one. The score of the user's hand-written controller, if any, comes first.
+        scores: The last score is that of the run's agent, which has the average of all nodes' parameters. With
+            ``all_nodes``, one score per node comes before it. The score of the user's hand-written controller, if
+            any, comes first.
         missing: Messages that explain why some nodes could not be evaluated.
         warning: The environments' warnings, the number of episodes that were cut off, and a note if the training
             return is far higher. It is "" if there are none.
         comparison: The paired comparison of the last score with the controller's score, or None without a controller.
         protocol: The conditions under which an Atari game was played, such as "sticky actions (0.25)", and
             those of training if they differ. It is "" for other environments.
+        max_distance: The largest relative distance of a node's parameters from the mean of all nodes.
 
     Example:
         ```python
@@ -153,11 +155,7 @@ class Evaluation:
     warning: str = ""
     comparison: Comparison | None = None
     protocol: str = ""
-
-    @property
-    def max_distance(self) -> float:
-        """The largest relative distance of a node's parameters from the mean of all nodes."""
-        return max(score.distance for score in self.scores)
+    max_distance: float = 0.0
 
     def json(self) -> str:
         """Returns all results as a JSON string, as ``zpala eval --json`` prints it."""
@@ -184,13 +182,19 @@ class Evaluation:
         metrics = list(dict.fromkeys(name for score in self.scores for name in score.metrics))
         rows = [_cells(score, metrics[:METRICS_SHOWN]) for score in self.scores]
         columns = list(rows[0])
-        if self.scores[-1].node != MEAN:
+        agents = [score.node for score in self.scores if score.node != CONTROLLER]
+        if MEAN not in agents[1:]:
             columns.pop()  # Only the nodes of one run have a distance.
         for column in columns:
             table.add_column(column, justify="right")
         for score, row in zip(self.scores, rows, strict=True):
             table.add_row(score.node, *(row[column] for column in columns))
         lines = [render_table(table)]
+        if agents == [MEAN]:
+            lines.append(
+                f"the nodes' parameters are within {self.max_distance:.2e} of their average, relative to its size; "
+                "--all-nodes also plays each node"
+            )
         if self.protocol:
             lines.append(f"Atari protocol: {self.protocol}")
         if hidden_metrics := metrics[METRICS_SHOWN:]:
@@ -240,13 +244,14 @@ class EvaluationOptions:
     """The options of an evaluation that all its agents share, such as the number of episodes and the seed."""
 
     episodes: int
-    stochastic: bool = False
+    stochastic: bool | None = None  # With None, the agents play as their run has stored.
     seed: int = 0  # for the environments and for sampled actions
     device: str = "cpu"
     num_envs: int | None = None  # The default is the number in training, limited by the available cores.
     instances: Sequence[Instance] = ()  # The default is temporary instances.
     has_worked: bool = False  # If the environment is known to work, its failures count as transient and are retried.
     watch: Callable[[PlayedEpisodes], None] = _ignore  # called in every step and every wait
+    all_nodes: bool = False  # whether the agent of each node plays, too
 
 
 class EvaluatedAgent(NamedTuple):
@@ -266,7 +271,7 @@ def evaluate_runs(
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
 ) -> Evaluation:
-    """Evaluates the model of each node of a run, or only of ``node``, and the average of their parameters.
+    """Evaluates the average of the parameters of a run's nodes, or only the model of ``node``.
 
     With the runs of several seeds, only the average of each run plays, and the last score has the
     statistics over the seeds. The user's hand-written controller, if any, plays the same episodes, unless
@@ -274,16 +279,25 @@ def evaluate_runs(
     """
     _check_device(options.device)
     are_seeds = are_separate_runs(runs)
+    max_distance = 0.0
     if are_seeds:
-        by_seed, missing = load_seeds(runs, node, checkpoint)
+        if options.all_nodes:
+            raise ConfigError("--all-nodes compares the nodes of one run. Name only one, or leave out --all-nodes.")
+        by_seed, missing = load_seeds(runs, node, checkpoint, plays_as_stored=options.stochastic is None)
         checkpoints = [saved for group in by_seed.values() for saved in group]
         agents = [_average(f"seed {number}", group) for number, group in by_seed.items()]
     else:
         checkpoints, missing = load_agents(runs, node, checkpoint)
         agents = [EvaluatedAgent(saved.node, saved.model, saved.wrapper_states) for saved in checkpoints]
         if len(agents) > 1:
-            agents.append(_average(MEAN, checkpoints))
+            average = _average(MEAN, checkpoints)
+            max_distance = max(relative_distance(agent.parameters, average.parameters) for agent in agents)
+            # The average of nodes that have never averaged their models says nothing about any of them.
+            are_alike = manifest_of(*checkpoints).settings.get("gossip.enabled", True)
+            agents = [average] if are_alike and not options.all_nodes else [*agents, average]
     manifest = manifest_of(*checkpoints)
+    if options.stochastic is None:
+        options = replace(options, stochastic=manifest.samples_actions)
     config, baseline = settings_for_comparing(manifest, runs[0], overrides, trust=trust)
     has_controller = baseline is not None and players != "agents"
     if has_controller:
@@ -339,7 +353,9 @@ def evaluate_runs(
     warning = " ".join(sorted(warnings))
     greedy = not options.stochastic
     protocol = _describe_protocol(config.environment, manifest)
-    return Evaluation(config.environment.id, greedy, tuple(scores), tuple(missing), warning, comparison, protocol)
+    return Evaluation(
+        config.environment.id, greedy, tuple(scores), tuple(missing), warning, comparison, protocol, max_distance
+    )
 
 
 def _has_arguments_of_training(checkpoints: Sequence[Checkpoint], overrides: Mapping[str, object]) -> bool:

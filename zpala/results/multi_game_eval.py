@@ -18,8 +18,7 @@ from zpala.results.atari_scores import (
 )
 from zpala.results.evaluate import Evaluation, EvaluationOptions, evaluate_runs
 from zpala.runs.checkpoints import refers_to_best
-from zpala.runs.manifest import Manifest
-from zpala.runs.trained_models import are_separate_runs, load_agents, load_seeds, manifest_of
+from zpala.runs.trained_models import are_separate_runs, load_agents, load_seeds, manifest_of, node_count
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,36 +73,39 @@ def evaluate_games(
     if len(runs) == 1:
         return evaluate(runs)
     by_game: dict[str, list[Path]] = {}
-    manifests: dict[str, Manifest] = {}
+    experiments: dict[str, Mapping[str, object]] = {}
     warnings = []
     for run in runs:
         try:
             # Of the directories of one run on several machines, only one has the best model.
-            manifest = manifest_of(*load_agents([run.parent if refers_to_best(run) else run])[0])
+            checkpoints, _ = load_agents([run.parent if refers_to_best(run) else run])
+            manifest = manifest_of(*checkpoints)
         except RunDirectoryError as error:
             warnings.append(f"{run} is left out: {error}")
             continue
         game = game_name(recorded_environment(manifest))
         by_game.setdefault(game, []).append(run)
-        manifests[game] = manifest
+        if game in reference_scores():
+            experiments[game] = {**experiment_of(manifest), "number of nodes": node_count(checkpoints)}
     if len(by_game) < 2:
         return evaluate(runs)
     # Load all runs first, so that incompatible runs fail now and not after an hour of evaluation.
-    seeds = {game: _count_seeds(paths, node, checkpoint) for game, paths in by_game.items()}
+    seeds = {game: _count_seeds(paths, options, node, checkpoint) for game, paths in by_game.items()}
     evaluations = {game: evaluate(by_game[game]) for game in sorted(by_game)}
-    return MultiGameEvaluation(evaluations, seeds, [*warnings, *_differences(manifests)])
+    if len({evaluations[game].greedy for game in experiments}) > 1:
+        warnings.append("only some of the games have sampled their actions. --stochastic or --greedy plays all alike")
+    return MultiGameEvaluation(evaluations, seeds, [*warnings, *_differences(experiments)])
 
 
-def _count_seeds(runs: Sequence[Path], node: str | None, checkpoint: str | None) -> int:
+def _count_seeds(runs: Sequence[Path], options: EvaluationOptions, node: str | None, checkpoint: str | None) -> int:
     if are_separate_runs(runs):
-        return len(load_seeds(runs, node, checkpoint)[0])
+        return len(load_seeds(runs, node, checkpoint, plays_as_stored=options.stochastic is None)[0])
     load_agents(runs, node, checkpoint)
     return 1
 
 
-def _differences(manifests: Mapping[str, Manifest]) -> list[str]:
+def _differences(experiments: Mapping[str, Mapping[str, object]]) -> list[str]:
     """Returns a warning for each setting that differs between the runs of the Atari games in the score summary."""
-    experiments = {game: experiment_of(manifest) for game, manifest in manifests.items() if game in reference_scores()}
     warnings = []
     for name in sorted({name for settings in experiments.values() for name in settings}):
         games_by_value: dict[str, list[str]] = {}

@@ -35,6 +35,7 @@ from zpala.rl.spec import CONTROLLER_ACTION, MASK
 from zpala.runs.trained_models import load_trained
 from zpala.system.global_state import torch_threads
 
+PROBABILITIES = "probabilities"  # the name of an output
 OBSERVATIONS = 200  # number of observations for the comparison with PyTorch
 EPISODE_STEPS = 20  # The state is reset after this many observations.
 RANGE_MAX = 1000.0  # A wider Box is sampled from a Gaussian, because its bounds are not typical values.
@@ -42,7 +43,7 @@ TOLERANCE = 1e-4  # The tolerance is absolute for values below 1, and relative a
 
 
 class OnnxPolicy(nn.Module):
-    """The trained policy as a module for ONNX export: from raw observations to greedy actions.
+    """The trained policy as a module for ONNX export: from raw observations to greedy actions and their probabilities.
 
     The constructor modifies the network of ``agent``, so don't use the agent afterwards.
     """
@@ -64,14 +65,16 @@ class OnnxPolicy(nn.Module):
         self.outputs = ["action", "policy"]
         if self.state_size:
             self.outputs.append("next_state")
+        if not (isinstance(self._space, spaces.Box) or isinstance(agent.network, ActionValues)):
+            self.outputs.append(PROBABILITIES)
 
     def forward(self, *inputs: Tensor) -> tuple[Tensor, ...]:
-        """Returns the actions, the policy head's output f32[B, P], and the next recurrent state if there is one.
+        """Returns the actions, the policy head's output f32[B, P], any next recurrent state, and any probabilities.
 
         The ``inputs`` are the observation's arrays [B, ...], then any action masks i8[B, A], then
         any actions of the user's hand-written controller, then any recurrent state f32[B, S]. That state is the LSTM's,
         followed by the past actions. The policy head's output holds logits, action values, or means and
-        logarithms of standard deviations.
+        logarithms of standard deviations. Only logits have probabilities f32[B, P], which add up to 1 for each choice.
         """
         arrays = list(inputs)
         state = arrays.pop() if self.state_size else None
@@ -100,7 +103,13 @@ class OnnxPolicy(nn.Module):
         if self._memory is not None:
             numbers = actions.reshape(-1, math.prod(self._space.shape or ())).to(torch.float32)
             next_states.append(self._memory.after(parts[PART], numbers, torch.from_numpy))
-        return (actions, policy, torch.cat(next_states, dim=-1)) if next_states else (actions, policy)
+        outputs = [actions, policy]
+        if next_states:
+            outputs.append(torch.cat(next_states, dim=-1))
+        if PROBABILITIES in self.outputs:
+            logits = torch.split(policy, list(sizes(self._space)), dim=-1)
+            outputs.append(torch.cat([choice.softmax(dim=-1) for choice in logits], dim=-1))
+        return tuple(outputs)
 
     def decide(self, policy: Tensor) -> Tensor:
         """Converts the policy head's output into greedy actions, with the action space's shape, dtype and bounds."""
@@ -169,7 +178,7 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
         ) from None
     agent = load_trained(run, checkpoint=checkpoint, trust=trust)
     settings = agent.config.environment
-    policy = Policy(agent)
+    policy = Policy(agent, stochastic=False)
     algorithm = load_agent(agent.config, policy.spec, agent.parameters, torch.device("cpu"))
     graph = OnnxPolicy(algorithm, policy.format).eval()
     with warnings.catch_warnings():
@@ -197,9 +206,11 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
     if policy.spec.controller is not None:
         missing += f"\nnot in the file: the controller {settings.controller_label}. "
         missing += f"Run it, and pass its action as {CONTROLLER_ACTION}"
-    if agent.manifest.settings.get("run.eval_stochastic"):
-        missing += "\nnot in the file: the sampling of run.eval_stochastic. "
-        missing += "It takes the best action, like zpala eval without --stochastic"
+    if agent.manifest.samples_actions:
+        missing += "\nnot in the file: the sampling of this run's actions. "
+        missing += "The output action is the best one, as in zpala eval --greedy"
+        if PROBABILITIES in graph.outputs:
+            missing += f". To play as the run does, sample from the output {PROBABILITIES}"
     return (
         f"{out}: policy for {' in '.join([settings.label, *settings.wrappers])}\n"
         f"inputs:  {_described(example)}\n"

@@ -14,7 +14,7 @@ from zpala.environments.scripted_controller import ControllerRunner
 from zpala.environments.stepping.preflight import find_format
 from zpala.environments.wrapping.wrapper_state import load_wrapper_state
 from zpala.errors import ConfigError, UnsupportedEnvironment
-from zpala.results.rollouts import compare_with_training, isolated, load_agent
+from zpala.results.rollouts import action_sampler, compare_with_training, isolated, load_agent
 from zpala.runs.trained_models import TrainedModel
 
 
@@ -56,7 +56,7 @@ class Policy:
         ```
     """
 
-    def __init__(self, agent: TrainedModel, *, stochastic: bool = False, seed: int = 0) -> None:
+    def __init__(self, agent: TrainedModel, *, stochastic: bool | None = None, seed: int = 0) -> None:
         config, parameters, wrapper_states, manifest = agent
         self._wrapper_states = wrapper_states
         self.statistics = [
@@ -76,7 +76,7 @@ class Policy:
         controller = config.environment.controller
         self._controller = None if controller is None else ControllerRunner(controller, self.format)
         self._needs_action = bool(config.environment.wrappers) and isinstance(controller, str)
-        self._sampler = torch.Generator().manual_seed(seed) if stochastic else None
+        self._sampler = action_sampler(manifest, stochastic, seed)
         self.reset()
 
     def reset(self) -> None:

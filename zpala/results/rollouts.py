@@ -1,7 +1,7 @@
 """Loads a trained agent, and lets it play in environments."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -50,9 +50,12 @@ def isolated(settings: EnvironmentConfig) -> EnvironmentConfig:
 def playing_pool(
     settings: EnvironmentConfig, instances: Sequence[Instance], seeds: Sequence[int], options: PoolOptions
 ) -> Iterator[EnvironmentPool]:
-    """Yields a started environment pool for evaluation. The wrappers' running statistics are frozen."""
+    """Yields a started environment pool for evaluation. The wrappers' running statistics are frozen.
+
+    The pool seeds the global random generators, which get their earlier states back afterwards.
+    """
     with (
-        preserved_random_states if options.reseeds else nullcontext(),
+        preserved_random_states,
         EnvironmentPool(isolated(settings), instances, seeds, replace(options, frozen=True)) as pool,
     ):
         pool.start()
@@ -74,6 +77,12 @@ def recording_pool(settings: EnvironmentConfig, seed: int, options: PoolOptions)
         playing_pool(settings, instances, [seed] * count, options) as pool,
     ):
         yield pool
+
+
+def action_sampler(manifest: Manifest, stochastic: bool | None, seed: int) -> torch.Generator | None:
+    """Returns the generator for actions, or None for the best ones. With ``stochastic=None``, the run decides."""
+    samples = manifest.samples_actions if stochastic is None else stochastic
+    return torch.Generator().manual_seed(seed) if samples else None
 
 
 def turns(agent: Algorithm, pool: EnvironmentPool, sampler: torch.Generator | None) -> Iterator[PolicyStep]:
@@ -113,7 +122,7 @@ def load_agent(config: Config, spec: EnvironmentSpec, parameters: Parameters, de
     """Builds the run's algorithm with ``parameters``, only to choose actions, not to train."""
     heads = find_algorithm(config.algorithm.name).CAPABILITIES.heads
     try:
-        with network_lock:
+        with network_lock, torch.random.fork_rng(devices=[]):  # The environments may draw from that generator.
             network = build_network(spec, config.network, heads, seed=config.run.seed)
         flat = FlatParameters(network, device)
         flat.load({name: torch.from_numpy(np.ascontiguousarray(array)) for name, array in parameters.items()})

@@ -19,7 +19,7 @@ from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.errors import ConfigError
 from zpala.results.output_files import writing
-from zpala.results.rollouts import compare_with_training, load_agent, recording_pool, turns
+from zpala.results.rollouts import action_sampler, compare_with_training, load_agent, recording_pool, turns
 from zpala.runs.trained_models import load_trained
 from zpala.system.global_state import default_variables
 from zpala.system.tables_and_progress import progress
@@ -50,7 +50,7 @@ def record_video(
     checkpoint: str | None = None,
     seconds: float = 60.0,
     seed: int = 0,
-    stochastic: bool = False,
+    stochastic: bool | None = None,
     overrides: Mapping[str, object] = MappingProxyType({}),
     trust: bool = False,
 ) -> str:
@@ -81,7 +81,7 @@ def record_video(
         max_frames = max(1, int(fps * seconds))
         write = _write_gif if is_gif else _write_mp4
         agent = load_agent(config, spec, parameters, torch.device("cpu"))
-        sampler = torch.Generator().manual_seed(seed) if stochastic else None
+        sampler = action_sampler(manifest, stochastic, seed)
         returns: list[float] = []
         score = 0.0
         frame_count = 0
@@ -105,7 +105,7 @@ def record_video(
         with writing(out) as path:
             write(path, frames(), fps)
     if len(repetitions.longest) >= REPEATING_S * fps:
-        advice = "" if stochastic else " It always takes its best action; --stochastic samples its actions instead."
+        advice = "" if sampler else " It always takes its best action; --stochastic samples its actions instead."
         text = "from second %.0f to %.0f, the video only repeats earlier frames, so the agent may be stuck.%s"
         _log.warning(text, repetitions.longest.start / fps, repetitions.longest.stop / fps, advice)
     scores = ", ".join(f"{value:g}" for value in returns) or f"{score:g} so far"

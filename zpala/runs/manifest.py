@@ -53,6 +53,7 @@ _LOCAL_SETTINGS = (
     "gossip.require_first_node",
     "gossip.voting",
 )
+_SAMPLING = "run.eval_stochastic"
 _CONTROLLER = ("controller", "compare_only", "max_correction")
 # These settings of the environment don't affect the result of an action, so earlier transitions stay valid.
 _STEPPING_SETTINGS = tuple(
@@ -93,6 +94,7 @@ class Manifest(BaseModel, frozen=True):
     task: str  # the ``task_checksum``; stored transitions and returns stay valid while it is unchanged
     controller: str = ""  # the checksum of the hand-written controller that a residual policy corrects, or ""
     settings: dict[str, Any]  # by dotted name, including those that are None
+    samples_by_default: bool = False  # the meaning of ``run.eval_stochastic = "auto"``, chosen when the run began
     workers: int = 0  # the number of worker processes that the preflight check has chosen or found in the settings
     simulator: SimulatorProfile = SimulatorProfile()  # A resumed run is planned with the same measurements.
     spaces: dict[str, str]  # see ``EnvironmentSpec.spaces``
@@ -112,13 +114,28 @@ class Manifest(BaseModel, frozen=True):
         return {**settings, **self.spaces, **self.checksums()}
 
     @property
+    def samples_actions(self) -> bool:
+        """Whether the trained agent samples its actions, unless a command asks otherwise."""
+        setting = self.settings.get(_SAMPLING, "auto")
+        return self.samples_by_default if setting == "auto" else bool(setting)
+
+    def with_sampling(self, samples: bool) -> Manifest:
+        """Returns a copy in which ``run.eval_stochastic`` is ``samples``."""
+        return self.model_copy(update={"settings": {**self.settings, _SAMPLING: samples}})
+
+    def continuing(self, earlier: Manifest) -> Manifest:
+        """Returns a copy that keeps the choices with which the run of the manifest ``earlier`` began."""
+        return self.model_copy(update={"samples_by_default": earlier.samples_by_default})
+
+    @property
     def evaluation_task(self) -> str:
         """A checksum of the environment, ``run.eval_args``, ``run.eval_stochastic`` and a residual policy's controller.
 
         Two evaluations are comparable if this checksum is equal.
         """
-        names = ("run.eval_args", "run.eval_stochastic")
-        args = {name: _comparable(value) for name, value in self.settings.items() if name.startswith(names)}
+        args = {name: _comparable(value) for name, value in self.settings.items() if name.startswith("run.eval_args")}
+        if _SAMPLING in self.settings:
+            args[_SAMPLING] = self.samples_actions
         return digest([self.task, self.controller, args])
 
     def checksums(self) -> dict[str, str]:
@@ -140,6 +157,8 @@ class Manifest(BaseModel, frozen=True):
     def local_differences(self, now: Manifest) -> Differences:
         """Returns (old, new) for each setting that differs in the manifest ``now``, but doesn't affect learning."""
         differences = _differences(self.settings, now.settings)
+        if self.samples_actions == now.continuing(self).samples_actions:
+            differences.pop(_SAMPLING, None)
         return {name: values for name, values in differences.items() if name.startswith(_LOCAL_SETTINGS)}
 
     def edited_files(self) -> list[str]:
@@ -173,12 +192,34 @@ def make_manifest(config: Config, spec: EnvironmentSpec | None) -> Manifest:
         controller=_controller_checksum(config) if config.environment.is_corrected else "",
         # Every launch generates new keys, which must not cause a new revision.
         settings={name: _at_origin(value) for name, value in config.values().items()} | {"node.key": None},
+        samples_by_default=spec is not None and _plays_better_by_sampling(config, spec),
         workers=config.environment.worker_count,
         spaces={name: shortened(space) for name, space in (spec.spaces if spec else {}).items()},
         versions=installed_versions(names) | package_versions(),
         sources={name: _source_file(path) for name, path in source_files(names).items()},
         objects={name: b64encode(pickle_of(name)).decode() for name in names if CodeReference.parse(name).is_stored},
     )
+
+
+def _plays_better_by_sampling(config: Config, spec: EnvironmentSpec) -> bool:
+    """Returns whether the run is of a kind whose most probable actions often repeat a loop, as on Atari.
+
+    A residual policy is not: only its most probable action is the controller's before it has learned.
+    """
+    from zpala.rl.action_spaces import Box
+    from zpala.rl.learning.policy_gradient_base import PolicyGradientSettings
+
+    is_policy_gradient = isinstance(config.algorithm, PolicyGradientSettings)
+    return is_policy_gradient and spec.images and not isinstance(spec.actions, Box) and spec.controller is None
+
+
+def continuing_run(run: Path, manifest: Manifest) -> Manifest:
+    """Returns ``manifest`` with the choices that any node of ``run`` has made before, so that new nodes share them."""
+    for node in sorted(run.glob("nodes/*/")):
+        with suppress(RunDirectoryError):  # The node that owns the manifest reports the error.
+            if earlier := newest_manifest(node):
+                return manifest.continuing(earlier)
+    return manifest
 
 
 def parse_manifest(text: str, place: Path) -> Manifest:

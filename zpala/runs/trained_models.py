@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from zpala.config.sections import Config, RunConfig
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import ConfigError, RunDirectoryError, list_names
+from zpala.gossip.events import INHERITED
 from zpala.gossip.messages import FINISH_REASONS, VerdictState
 from zpala.gossip.plausibility import DISTANCE_FACTOR, FIRST_DISTANCE, VOTING_SWITCH
 from zpala.rl.models.normalizer import STATISTICS
@@ -28,7 +29,7 @@ from zpala.runs.checkpoints import (
     refers_to_best,
 )
 from zpala.runs.code_trust import settings_of_agent
-from zpala.runs.directory import directory_name, node_directories
+from zpala.runs.directory import directory_name, node_directories, read_facts
 from zpala.runs.manifest import Manifest, describe_differences, parse_manifest
 from zpala.runs.process_status import read_process_facts
 from zpala.runs.rendezvous import facts_of, started_runs
@@ -137,22 +138,34 @@ def are_separate_runs(runs: Sequence[Path]) -> bool:
 
 
 def load_seeds(
-    runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None
+    runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None, *, plays_as_stored: bool = True
 ) -> tuple[dict[int, list[Checkpoint]], list[str]]:
-    """Loads runs that differ only in their seeds. Returns the checkpoints by seed, and messages about omitted ones."""
+    """Loads runs that differ only in their seeds. Returns the checkpoints by seed, and messages about omitted ones.
+
+    With ``plays_as_stored``, the runs must also agree on whether they sample their actions.
+    """
     by_seed: dict[int, list[Checkpoint]] = {}
     runs, missing = started_runs(runs, "checkpoints/*")
     first: Manifest | None = None
+    first_nodes = 0
     for run in runs:
         checkpoints, absent = load_agents([run], node, checkpoint)
         manifest = manifest_of(*checkpoints)
         first = first or manifest
         differences = first.differences(manifest)
         differences.pop("run.seed", None)
+        nodes = node_count(checkpoints)
+        first_nodes = first_nodes or nodes
+        if nodes != first_nodes:
+            differences["nodes"] = first_nodes, nodes
         if differences:
             raise RunDirectoryError(
                 f"{runs[0]} and {run} differ in more than their seeds: "
                 f"{describe_differences(differences)}. Evaluate one after the other."
+            )
+        if plays_as_stored and manifest.samples_actions != first.samples_actions:
+            raise RunDirectoryError(
+                f"only one of {runs[0]} and {run} samples its actions. Add --stochastic or --greedy to play them alike."
             )
         seed = manifest.settings["run.seed"]
         if seed in by_seed:
@@ -161,6 +174,15 @@ def load_seeds(
             by_seed[seed] = checkpoints
             missing += absent
     return dict(sorted(by_seed.items())), missing
+
+
+def node_count(checkpoints: Sequence[Checkpoint]) -> int:
+    """Returns the number of nodes in the run of ``checkpoints``, including those that have failed or are elsewhere."""
+    newest = max(checkpoints, key=_cluster_env_steps)
+    run = newest.path.resolve().parent.parent.parent.parent  # RUN/nodes/NODE/checkpoints/NAME
+    # A checkpoint that was copied out of its run only knows the nodes that have trained.
+    ranks = {rank for rank, _, _ in newest.summary.run.counts if rank != INHERITED}
+    return len(listed_hosts(run)) or read_facts(run).nodes or len(ranks) or len(checkpoints)
 
 
 def manifest_of(*checkpoints: Checkpoint) -> Manifest:

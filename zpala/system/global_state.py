@@ -87,7 +87,7 @@ def _default_device() -> torch.device:
 
 
 class _RandomStates:
-    """Restores the global random generators of Python and NumPy when the last thread leaves its ``with`` block."""
+    """Restores the global random generators of Python, NumPy and PyTorch when the last thread leaves its block."""
 
     def __init__(self) -> None:
         self._lock = ForkSafeLock()
@@ -96,7 +96,7 @@ class _RandomStates:
     def __enter__(self) -> None:
         with self._lock:
             if not self._threads:
-                self._states = random.getstate(), np.random.get_state(legacy=False)
+                self._states = random.getstate(), np.random.get_state(legacy=False), torch.get_rng_state()
             self._threads += 1
 
     def __exit__(self, *exception: object) -> None:
@@ -105,6 +105,7 @@ class _RandomStates:
             if not self._threads:
                 random.setstate(self._states[0])
                 np.random.set_state(self._states[1])
+                torch.set_rng_state(self._states[2])
 
 
 preserved_random_states = _RandomStates()

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 import numpy as np
+import torch
 from gymnasium.vector import SyncVectorEnv
 from numpy.typing import NDArray
 
@@ -63,7 +64,7 @@ class EnvStartRequest(NamedTuple):
     seeds: Sequence[int]
     format: StorageFormat | None  # With None, the format is derived from the instance.
     state: WrapperState
-    frozen: bool  # whether the wrappers' running statistics are frozen
+    is_evaluation: bool  # An evaluation freezes the wrappers' running statistics, and seeds the global generators.
     reseeds: bool = False  # see ``PoolOptions``
 
 
@@ -142,9 +143,10 @@ def _release(simulator: EnvAdapter) -> None:
 
 
 def _seed_global_generators(seed: int) -> None:
-    """Seeds Python and NumPy, because many environments ignore the seed of their reset."""
+    """Seeds Python, NumPy and PyTorch, because many environments ignore the seed of their reset."""
     random.seed(seed)
     np.random.seed(seed)
+    torch.default_generator.manual_seed(seed)
 
 
 class EnvRunner:
@@ -222,6 +224,8 @@ class EnvRunner:
         if number in self._broken:
             self._discard(number)
         self._begin_call(number, EnvCallKind.CREATE)
+        if start.is_evaluation:  # The constructor may draw random numbers, too.
+            _seed_global_generators(start.seeds[0] % 2**31)
         if number not in self._simulators:
             with self._programs.started_by(number):
                 created = create_simulator(job.settings, start.instance, job.size, job.threads)
@@ -230,7 +234,7 @@ class EnvRunner:
         simulator = self._simulators[number]
         known_format = start.format or self.format
         simulator.format = known_format or describe_simulator(job.settings, simulator)
-        load_wrapper_state(simulator.env, start.state, fixed=start.frozen)
+        load_wrapper_state(simulator.env, start.state, fixed=start.is_evaluation)
 
         self._begin_call(number, EnvCallKind.FIRST_RESET)
         simulator.attributes.update(request.args)

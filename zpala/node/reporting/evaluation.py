@@ -9,6 +9,7 @@ agent is a residual policy, the controller is the first candidate for the best m
 controller and any better model play new episodes for a final comparison (the *verdict*).
 """
 
+import json
 import logging
 import math
 import os
@@ -124,6 +125,7 @@ class Evaluator:
         capture: Callable[[], CheckpointContent],
     ) -> None:
         self._run = run = config.run
+        self._manifest = manifest
         self._nodes = directory.path.parent
         self._folder = folder
         self._capture = capture
@@ -196,7 +198,8 @@ class Evaluator:
             self.baseline = self._stored_baseline()
             if not self.baseline and (content := self._copy_model()):
                 self._plays_baseline = True
-                self._start_with(_uncorrected(content), self._play_baseline, "the controller's evaluation")
+                uncorrected = _uncorrected(content, self._manifest)
+                self._start_with(uncorrected, self._play_baseline, "the controller's evaluation")
         self._plays_baseline &= self._running()
         if self.out_of_patience:
             return
@@ -446,7 +449,7 @@ class Evaluator:
     def _run_process(self, path: Path, players: Players) -> Evaluation:
         """Evaluates the checkpoint ``path`` in a child process, or raises RuntimeError."""
         options = EvaluationOptions(
-            self._run.eval_episodes, self._run.eval_stochastic, SEED, instances=self._instances, has_worked=True
+            self._run.eval_episodes, self._manifest.samples_actions, SEED, instances=self._instances, has_worked=True
         )
         if players == "all":  # A second episode shows whether the environment is deterministic.
             options = replace(options, episodes=max(2, options.episodes), seed=VERDICT_SEED)
@@ -524,13 +527,22 @@ def _play(
         node.send(evaluation)
 
 
-def _uncorrected(content: CheckpointContent) -> CheckpointContent:
+def _uncorrected(content: CheckpointContent, manifest: Manifest) -> CheckpointContent:
     """Returns a copy of a residual policy with a zero policy head and 0 env_steps.
 
-    The copy adds no correction, so it acts like the user's hand-written controller.
+    The copy adds no correction and samples no noise, so it acts like the user's hand-written controller.
     """
     model = {name: 0 * array if name.startswith("policy.") else array for name, array in content.model.items()}
-    return replace(content, model=model, state={**content.state, "cluster_env_steps": 0})
+    state = {**content.state, "cluster_env_steps": 0}
+    return replace(content, model=model, state=state, manifest=manifest.with_sampling(False).to_toml())
+
+
+def _has_sampled(checkpoint: Path) -> bool:
+    """Returns whether the stored evaluation of ``checkpoint`` has sampled its actions."""
+    try:
+        return not json.loads((checkpoint / EVALUATION).read_bytes())["greedy"]
+    except OSError, ValueError, LookupError:
+        return False
 
 
 def _is_controller(best: Path) -> bool:
@@ -552,12 +564,11 @@ def describe_best(run: Path, settings: RunConfig, command: Callable[[str, str], 
         return [KEEP_CONTROLLER.format(result, len(score["outcomes"]))]
     env_steps = cluster_env_steps_of(best)
     if (verdict := _stored_verdict(run / "nodes", best)) is None:
-        episodes = f"{len(score['outcomes'])} episodes{' with sampled actions' if settings.eval_stochastic else ''}"
+        episodes = f"{len(score['outcomes'])} episodes{' with sampled actions' if _has_sampled(best) else ''}"
         return [f"{result} (mean of {episodes}; the best model, at {env_steps:,} env_steps)"]
     lines = verdict.comparison.describe(BEST_AGENT).splitlines()
     if command is not None:
         args = [shlex.quote(f"--env-arg={name}={value!r}") for name, value in settings.eval_args.items()]
-        args += ["--stochastic"] if settings.eval_stochastic else []
         lines += verdict.comparison.next_steps(lambda name: " ".join([command(name, "best"), *args]))
         if settings.eval_every and env_steps // settings.eval_every >= settings.total_env_steps // settings.eval_every:
             longer = f"{command('launch', '')} --resume --total-env-steps {2 * settings.total_env_steps}"

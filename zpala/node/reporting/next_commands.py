@@ -12,8 +12,7 @@ from zpala.runs.checkpoints import BEST
 def describe_next_commands(zpala: str, config: Config, run: Path, *, has_best: bool) -> list[str]:
     """Returns lines with the commands that show the result of a finished run. ``zpala`` is the executable."""
     model = shlex.quote(str(run / BEST if has_best else run))
-    option = " --stochastic" if config.run.eval_stochastic else ""
-    lines = [f"next: {zpala} eval {model}{option}"]
+    lines = [f"next: {zpala} eval {model}"]
     if config.environment.controller is not None:
         lines.append(f"picture: {zpala} plot {model} --episode")
     return lines
