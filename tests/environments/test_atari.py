@@ -237,6 +237,34 @@ def test_a_game_without_a_serve_is_cut_off_with_a_warning_unless_the_user_has_se
     assert caplog.text.count("stuck") == 1
 
 
+@pytest.mark.parametrize("args", [{}, {"maxpool": False}, {"frameskip": (2, 5)}])
+def test_a_recorded_game_shows_objects_that_flicker_and_plays_as_usual(args: dict[str, Any]) -> None:
+    """Asteroids draws its ship in the middle of the screen, and its rocks in the frames between."""
+    plain = started("asteroids", 1, [1], args={**args, "mode": 1})
+    recorded = started("asteroids", 1, [1], args={**args, "mode": 1, "render_mode": "rgb_array"})
+    for _ in range(8):
+        for pool in (plain, recorded):
+            pool.step(np.zeros(1, np.int64))
+        assert np.array_equal(recorded.row.next_observation, plain.row.next_observation)
+        is_lit = recorded.inspect(lambda simulator: simulator.env.render()).any(axis=-1)
+        ship = is_lit[95:115, 75:95].sum()
+        assert ship > 10
+        assert is_lit[20:].sum() - ship > 200
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wrappers", [[], ["ClipReward(-1, 1)"]])
+@pytest.mark.parametrize(("stickiness", "serves"), [(0.0, {True}), (0.5, {True, False})])
+def test_only_sticky_actions_drop_the_fire_of_a_reset(
+    stickiness: float, serves: set[bool], wrappers: list[str]
+) -> None:
+    """The manual says so, and the published scores have this reset. Only a ball that was served moves."""
+    pool = started("breakout", 8, range(8), args={"repeat_action_probability": stickiness}, wrappers=wrappers)
+    for _ in range(8):
+        pool.step(np.zeros(8, np.int64))
+    assert {not np.array_equal(frames[0], frames[-1]) for frames in pool.row.next_observation} == serves
+
+
 def test_a_game_with_nine_actions_takes_continuous_ones() -> None:
     assert "slower" in describe_atari(EnvironmentConfig(id="skiing", args={"continuous": True}))[1]
     pool = started("skiing", 1, args={"continuous": True})

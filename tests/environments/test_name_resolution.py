@@ -85,6 +85,22 @@ def test_an_unknown_name_gets_similar_names(name: str, hint: str) -> None:
     assert name in str(caught.value)
 
 
+@pytest.mark.parametrize(
+    ("name", "successor"),
+    [
+        ("BreakoutDeterministic-v4", "BreakoutNoFrameskip-v4"),
+        ("ale_py:PongDeterministic-v0", "PongNoFrameskip-v0"),
+        ("SpaceInvadersDeterministic-v4", "SpaceInvadersNoFrameskip-v4 --env-arg frameskip=3"),
+        ("Pong-ram-v4", "Pong-v4 --env-arg obs_type=ram"),
+        ("Pong-ramDeterministic-v4", "PongNoFrameskip-v4 --env-arg obs_type=ram"),
+        ("ALE/Pong-ram-v5", "ALE/Pong-v5 --env-arg obs_type=ram"),
+    ],
+)
+def test_a_retired_atari_id_names_the_same_task(name: str, successor: str) -> None:
+    with pytest.raises(ConfigError, match=f"For the same task, use --env {successor}$"):
+        resolve(name)
+
+
 def test_an_error_inside_the_module_is_not_hidden(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "broken_environment.py").write_text("import a_package_that_is_missing\n")
     monkeypatch.syspath_prepend(tmp_path)

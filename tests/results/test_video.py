@@ -98,6 +98,21 @@ def test_what_cannot_be_recorded_says_why(tmp_path: Path) -> None:
         record_video(tmp_path / "run", tmp_path / "video.avi")
 
 
+class MuJoCoError(Exception):
+    __module__ = "mujoco"
+
+
+class WithoutDisplay(CartPoleEnv):
+    def render(self) -> None:
+        raise MuJoCoError("an OpenGL platform library has not been loaded into this process")
+
+
+def test_mujoco_without_a_display_names_its_variable(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"OpenGL platform library.*MUJOCO_GL=egl") as raised:
+        record_video(untrained(tmp_path, f"{__name__}:WithoutDisplay"), tmp_path / "video.gif")
+    assert "uint8" not in str(raised.value)
+
+
 class Draws(CartPoleEnv):
     frame: Any = None
 

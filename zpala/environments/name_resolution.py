@@ -9,6 +9,7 @@
 """
 
 import difflib
+import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -28,6 +29,9 @@ from zpala.system.user_code.pickled_objects import registrations_of
 from zpala.system.user_code.references import CodeReference
 
 OLD_GYM = "use --env examples/old_gym.py:make --env-arg id=PACKAGE:NAME"
+_OLD_ATARI_ID = re.compile(
+    r"(ale_py:)?(?P<game>(ALE/)?\w+?)(?P<ram>-ram)?(?P<variant>Deterministic|NoFrameskip)?(?P<version>-v\d)"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +39,11 @@ class AtariGame:
     """An Atari game. ``rom`` is ALE's name for it, such as "pong"."""
 
     rom: str
+
+    @property
+    def is_playable(self) -> bool:
+        """Whether ALE supports the ROM. Loading any other would end the process."""
+        return ale_py.ALEInterface.isSupportedROM(str(roms.get_rom_path(self.rom))) is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +71,10 @@ def resolve(env_id: str) -> AtariGame | EnvFactory | str:
         if registered.kwargs.get("obs_type", "rgb") == "ram":
             raise UnsupportedEnvironment(f"environment {env_id!r}: name the game, and add --env-arg obs_type=ram")
         return AtariGame(str(registered.kwargs["game"]))
+    if successor := _successor_of_retired(env_id):
+        raise ConfigError(
+            f"environment.id: ale-py has no id {env_id!r} any more. For the same task, use --env {successor}"
+        )
     if ":" in env_id:
         return _resolve_in_module(env_id)
     _register_plugin(env_id)
@@ -102,6 +115,22 @@ def atari_registration(env_id: str) -> EnvSpec | None:
 
 def _runs_on_ale(registered: EnvSpec) -> bool:
     return str(registered.entry_point).startswith(ale_py.__name__)
+
+
+def _successor_of_retired(env_id: str) -> str:
+    """Returns the id and the options for the task of an Atari id that ale-py 0.9 had, or "" for any other name."""
+    parts = _OLD_ATARI_ID.fullmatch(env_id)
+    if parts is None or env_id in gymnasium.registry:
+        return ""
+    # The Deterministic ids had a fixed frame skip, which zpala's preprocessing gives to the NoFrameskip ids.
+    successor = parts["game"] + ("NoFrameskip" if parts["variant"] else "") + parts["version"]
+    if not is_atari(successor):
+        return ""
+    if (parts["game"], parts["variant"]) == ("SpaceInvaders", "Deterministic"):
+        successor += " --env-arg frameskip=3"
+    if parts["ram"]:
+        successor += " --env-arg obs_type=ram"
+    return successor
 
 
 def _resolve_in_module(env_id: str) -> EnvFactory | str:

@@ -1,5 +1,6 @@
 """Loads a trained agent, and lets it play in environments."""
 
+import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -10,6 +11,7 @@ import torch
 from numpy.typing import NDArray
 
 from zpala.config.sections import Config
+from zpala.environments.adapters.atari_buttons import changed_buttons, describe_buttons
 from zpala.environments.adapters.create import is_vector, takes_num_envs
 from zpala.environments.adapters.instance_identity import EVALUATION_MAX, Instance, temporary_instances
 from zpala.environments.settings import EnvironmentConfig
@@ -17,6 +19,7 @@ from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.environments.stepping.preflight import is_shipped
 from zpala.errors import ConfigError, RunDirectoryError
+from zpala.rl.action_spaces import Discrete
 from zpala.rl.algorithm_lookup import build_algorithm, find_algorithm
 from zpala.rl.learning.algorithm import Algorithm, Context
 from zpala.rl.learning.optimizers import build_optimizer
@@ -26,6 +29,8 @@ from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.manifest import Manifest, check_observation_parts, make_manifest, warn_of_changes
 from zpala.runs.trained_models import Parameters
 from zpala.system.global_state import network_lock, preserved_random_states
+
+_log = logging.getLogger(__name__)
 
 
 class PolicyStep(NamedTuple):
@@ -116,6 +121,12 @@ def compare_with_training(config: Config, spec: EnvironmentSpec, manifest: Manif
     current_manifest = make_manifest(config, spec)
     check_observation_parts(manifest, current_manifest, "the model")
     warn_of_changes(manifest, current_manifest, "the model")
+    trained_on = manifest.settings["environment.id"]
+    if isinstance(spec.actions, Discrete) and (
+        buttons := changed_buttons(trained_on, config.environment.id, spec.actions.n)
+    ):
+        text = "the model was trained on %s, whose actions press other buttons, so it acts wrongly: %s"
+        _log.warning(text, trained_on, describe_buttons(buttons))
 
 
 def load_agent(config: Config, spec: EnvironmentSpec, parameters: Parameters, device: torch.device) -> Algorithm:

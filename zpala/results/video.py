@@ -3,6 +3,7 @@
 import itertools
 import logging
 import math
+import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
@@ -32,6 +33,11 @@ SIDE_MAX = 1920  # Larger frames are shrunk, because many players can't show the
 GIF_SECONDS = 20  # A longer GIF would be too large for a web page.
 SUFFIXES = (".mp4", ".gif")
 REPEATING_S = 5.0  # A video that shows no new frame for this long gets a warning.
+_FRAME_ADVICE = 'With render_mode="rgb_array" it must return a uint8 array of height x width x 3.'
+_MUJOCO_ADVICE = (
+    "MuJoCo draws with OpenGL, and by default needs a display. Without one, set the environment variable "
+    "MUJOCO_GL=egl, which needs libEGL, or MUJOCO_GL=osmesa, which needs libOSMesa."
+)
 
 _log = logging.getLogger(__name__)
 
@@ -159,12 +165,9 @@ def _renderer(settings: EnvironmentConfig, pool: EnvironmentPool) -> tuple[Rende
         nonlocal has_drawn
         frame: Frame | str | None = pool.inspect(_draw)
         if frame is None and not has_drawn and next(blank_frames) > 0:
-            frame = "returned None"
+            frame = f"returned None. {_FRAME_ADVICE}"
         if isinstance(frame, str):
-            raise ConfigError(
-                f"{settings.label}: can't be recorded, its render() {frame}. With "
-                'render_mode="rgb_array" it must return a uint8 array of height x width x 3.'
-            )
+            raise ConfigError(f"{settings.label}: can't be recorded, its render() {frame}")
         has_drawn = has_drawn or frame is not None
         return frame
 
@@ -176,7 +179,7 @@ def _frames_per_second(simulator: EnvAdapter) -> float:
 
 
 def _draw(simulator: EnvAdapter) -> Frame | str | None:
-    """Returns the environment's frame, None if it has none, or a description of the error."""
+    """Returns the environment's frame, None if it has none, or a description of the error with advice."""
     try:
         rendered = simulator.env.render()
         if isinstance(simulator.env, VectorEnv) and isinstance(rendered, tuple | list):
@@ -185,12 +188,18 @@ def _draw(simulator: EnvAdapter) -> Frame | str | None:
             return None
         frame = np.asarray(rendered)
     except Exception as error:  # The user's code may raise anything.
-        return f"raised {describe(error)}"
+        return f"raised {describe(error)}. {_MUJOCO_ADVICE if _is_from_mujoco(error) else _FRAME_ADVICE}"
     is_image = frame.ndim == 2 or frame.shape[2:] in ((1,), (3,), (4,))
     if frame.dtype != np.uint8 or not frame.size or not is_image:
-        return f"returned {type(rendered).__name__} of shape {frame.shape} and type {frame.dtype}"
+        return f"returned {type(rendered).__name__} of shape {frame.shape} and type {frame.dtype}. {_FRAME_ADVICE}"
     # Grey is repeated, and transparency is dropped.
     return np.broadcast_to(np.atleast_3d(frame)[..., :3], (*frame.shape[:2], 3))
+
+
+def _is_from_mujoco(error: Exception) -> bool:
+    """Returns whether MuJoCo or a library's renderer for it, such as Gymnasium's, has raised ``error``."""
+    modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return any("mujoco" in module.split(".") for module in (type(error).__module__, *modules))
 
 
 class RepetitionDetector:

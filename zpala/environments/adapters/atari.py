@@ -1,6 +1,7 @@
 """Atari games, in ALE's vector environment or one by one, with the same frames, lost lives and time limits."""
 
 import math
+from collections import deque
 from collections.abc import Sequence
 from typing import Any
 
@@ -22,6 +23,7 @@ from zpala.errors import UnsupportedEnvironment
 from zpala.rl.rollout import EnvStepOutputs
 
 FRAMES_PER_S = 60
+FLICKER_FRAMES = 4  # Pac-Man draws one of its four ghosts in each frame.
 # Many games wait for the player without end. Toromanoff et al. 2019 (arXiv 1908.04683) also give up after 5 minutes.
 STUCK_FRAMES = 5 * 60 * FRAMES_PER_S
 STUCK = (
@@ -117,7 +119,7 @@ class SingleAtariAdapter(SingleEnvAdapter):
 
     def __init__(self, rom: str, settings: EnvironmentConfig) -> None:
         arguments = atari_arguments(settings)
-        game = _Game(rom, arguments)
+        game = (_RecordedGame if arguments.render_mode == "rgb_array" else _Game)(rom, arguments)
         env = game if arguments.obs_type == "ram" else _preprocessed(game, arguments)
         if settings.max_episode_steps:
             env = TimeLimit(env, settings.max_episode_steps)
@@ -138,7 +140,10 @@ class SingleAtariAdapter(SingleEnvAdapter):
 
 
 class _Game(AtariEnv):
-    """ale-py's single environment, with a reset like that of ale-py's vector environment: FIRE, and then no-ops."""
+    """ale-py's single environment, with a reset like that of ale-py's vector environment: FIRE, and then no-ops.
+
+    In both, FIRE lasts for one frame, which sticky actions may drop like any other.
+    """
 
     def __init__(self, rom: str, arguments: AtariArguments) -> None:
         self._arguments = arguments
@@ -176,6 +181,42 @@ class _Game(AtariEnv):
                 self.ale.reset_game()
         observation = self.ale.getRAM() if self._arguments.obs_type == "ram" else self.ale.getScreenRGB()
         return observation, {**info, "lives": self.ale.lives()}
+
+
+class _RecordedGame(_Game):
+    """A game whose ``render`` shows the objects of the last few frames, because many games draw them in turns."""
+
+    def __init__(self, rom: str, arguments: AtariArguments) -> None:
+        super().__init__(rom, arguments)
+        self._skip = self._frameskip
+        self._frameskip = 1  # ``step`` skips the frames instead, and so sees all of them.
+        self._screens: deque[tuple[NDArray[np.uint8], NDArray[np.uint8]]] = deque(maxlen=FLICKER_FRAMES)
+
+    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> Any:
+        first = super().reset(seed=seed, options=options)
+        self._screens.clear()
+        self._keep_screen()
+        return first
+
+    def step(self, action: Any) -> Any:
+        total = 0.0
+        for _ in range(self._skip if isinstance(self._skip, int) else self.np_random.integers(*self._skip)):
+            observation, reward, terminated, truncated, info = super().step(action)
+            total += reward
+            self._keep_screen()
+        return observation, total, terminated, truncated, info
+
+    def render(self) -> NDArray[np.uint8]:
+        """Returns a frame in which each pixel has the rarest of its recent colours, as an object has.
+
+        The maximum of the frames would lose dark objects on a bright background, and their mean would blur all.
+        """
+        palette_indices, colours = (np.stack(frames) for frames in zip(*self._screens, strict=True))
+        rarest = np.bincount(palette_indices.ravel())[palette_indices].argmin(axis=0)
+        return np.take_along_axis(colours, rarest[np.newaxis, ..., np.newaxis], axis=0)[0]
+
+    def _keep_screen(self) -> None:
+        self._screens.append((self.ale.getScreen(), self.ale.getScreenRGB()))
 
 
 def _preprocessed(game: _Game, arguments: AtariArguments) -> gymnasium.Env[Any, Any]:

@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import Any
 
 import gymnasium
-from ale_py import ALEInterface, roms
 from gymnasium.envs.registration import load_env_creator
 from gymnasium.vector import VectorEnv
 from gymnasium.wrappers import TimeLimit
@@ -89,7 +88,7 @@ def create_simulator(
     """
     named = resolve(settings.id)
     if isinstance(named, AtariGame):
-        if ALEInterface.isSupportedROM(str(roms.get_rom_path(named.rom))) is None:  # ALE would end the process.
+        if not named.is_playable:
             raise UnsupportedEnvironment("ale-py has this game's ROM, but can't play it. Choose another game")
         if settings.action_memory:
             raise UnsupportedEnvironment("action_memory doesn't work for Atari games, whose frames are stacked instead")
