@@ -89,6 +89,16 @@ def test_names_have_only_characters_that_tensorboard_keeps() -> None:
     ]
 
 
+def test_keys_that_would_get_one_name_keep_their_own_numbers(caplog):
+    long = "x" * 90
+    info = {"level > limit": 1, "level < limit": 2, "level_limit": 3, f"{long}a": 4, f"{long}b": 5}
+    metrics = metrics_of(info)
+    assert list(metrics.values()) == [1, 2, 3, 4, 5]
+    assert metrics["env/level_limit"] == 3
+    assert metrics_of({"level < limit": 2}).items() <= metrics.items(), "a later episode has the same name"
+    assert "'level > limit' and 'level < limit'" in caplog.text
+
+
 def test_numbers_that_are_not_finite_are_left_out_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
     kept = MetricFilter()
     with caplog.at_level(logging.WARNING):

@@ -6,10 +6,12 @@ For example, ``info["is_success"]`` becomes the metric ``env/is_success``.
 import logging
 import math
 import re
+import zlib
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 NAMES_MAX = 32  # The largest number of different metrics in one run.
+_KEYS_MAX = 10_000  # It limits the memory for an environment that invents new keys forever.
 _LENGTH_MAX = 80  # The largest number of characters in a metric's name.
 # The largest value that is reported. It fits TensorBoard's float32, and sums of it stay finite.
 _VALUE_MAX = 3e38
@@ -34,22 +36,51 @@ _IGNORED_KEYS = frozenset(
 )
 
 _log = logging.getLogger(__name__)
+_first_keys: dict[str, str] = {}  # maps each name to the first key of ``info`` that has led to it
+_ambiguous: set[str] = set()  # the names to which several keys have led
 
 
 def metrics_of(info: Any) -> dict[str, float]:
     """Returns the scalars in the ``info`` of an episode's last step, as "env/<key>": value.
 
     Bookkeeping keys such as "lives" are skipped, but NaN and infinity are included. Characters that
-    TensorBoard doesn't allow in a name become "_".
+    TensorBoard doesn't allow in a name become "_". If that makes the names of two keys equal, a changed key gets
+    a checksum as a suffix.
     """
     if not isinstance(info, Mapping):
         return {}
-    metrics: dict[str, float] = {}
-    for key, value in info.items():
-        if key not in _IGNORED_KEYS and (number := _number(value)) is not None:
-            name = re.sub(r"[^-/\w.]+", "_", str(key))[:_LENGTH_MAX] or "_"
-            metrics[f"env/{name}"] = number
-    return metrics
+    numbers = {
+        str(key): number
+        for key, value in info.items()
+        if key not in _IGNORED_KEYS and (number := _number(value)) is not None
+    }
+    for key in numbers:
+        _note_key(key)
+    return {_metric_name(key): number for key, number in numbers.items()}
+
+
+def _plain_name(key: str) -> str:
+    return re.sub(r"[^-/\w.]+", "_", key)[:_LENGTH_MAX] or "_"
+
+
+def _metric_name(key: str) -> str:
+    name = _plain_name(key)
+    if name == key or name not in _ambiguous:
+        return f"env/{name}"
+    checksum = zlib.crc32(key.encode(errors="surrogatepass"))
+    return f"env/{name[: _LENGTH_MAX - 9]}_{checksum:08x}"
+
+
+def _note_key(key: str) -> None:
+    """Remembers the name of ``key``, because a colliding key may appear only in another episode."""
+    name = _plain_name(key)
+    if len(_first_keys) < _KEYS_MAX:
+        _first_keys.setdefault(name, key)
+    first = _first_keys.get(name, key)
+    if first != key and name not in _ambiguous:
+        _ambiguous.add(name)
+        text = "info has the keys %r and %r, which would both become env/%s. They are reported as %s and %s"
+        _log.warning(text, first, key, name, _metric_name(first), _metric_name(key))
 
 
 def mean_info(infos: Iterable[Mapping[str, Any]]) -> dict[str, float]:
