@@ -195,9 +195,10 @@ def test_measuring_many_workers_takes_little_of_the_time(
                 "sys/fs/cgroup/a/b/memory.max": "max\n",
                 "sys/fs/cgroup/a/memory.max": "3000\n",
                 "sys/fs/cgroup/a/memory.current": "2500\n",
-                "sys/fs/cgroup/a/memory.stat": "anon 2000\nfile 500\ninactive_file 300\nactive_file 100\n",
+                "sys/fs/cgroup/a/memory.stat": "anon 1700\nfile 500\ninactive_file 300\nactive_file 100\n"
+                "slab_reclaimable 250\nslab_unreclaimable 50\n",
             },
-            900,
+            1150,
         ),
         (
             {

@@ -52,7 +52,7 @@ def used_bytes() -> int:
 
 
 def _cgroup_limits(root: Path) -> Iterator[tuple[int, int]]:
-    """Yields the limit and the usage, without the page cache, of each cgroup that has a limit."""
+    """Yields the limit and the usage, without the caches that the kernel can free, of each cgroup that has a limit."""
     for folder in group_folders("memory", root):
         for limit_file, usage_file, prefix in _GROUP_FILES:
             with suppress(OSError, ValueError):  # no such file, or no limit: "max"
@@ -62,7 +62,7 @@ def _cgroup_limits(root: Path) -> Iterator[tuple[int, int]]:
                     used = int((folder / usage_file).read_text())
                     for line in (folder / "memory.stat").read_text().splitlines():
                         name, _, count = line.partition(" ")
-                        if name in (f"{prefix}inactive_file", f"{prefix}active_file"):
+                        if name in (f"{prefix}inactive_file", f"{prefix}active_file", "slab_reclaimable"):
                             used -= int(count)
                 yield limit, max(0, used)
 
