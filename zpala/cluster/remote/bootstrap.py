@@ -17,6 +17,7 @@ from zpala.errors import ConfigError, Error
 from zpala.runs.directory import ResumeMode
 from zpala.runs.manifest import Manifest, make_manifest, parse_manifest
 from zpala.system.child_process import end_programs_with_this_process, run_in_this_process, start_fork_server
+from zpala.system.output_rate_limit import limit_output
 from zpala.system.signals import end_on_signals
 from zpala.system.stdio import STDERR, STDOUT, end_process, print_error
 from zpala.system.torch_env_vars import prepare_import
@@ -89,6 +90,7 @@ def main(arguments: list[str]) -> None:
     os.close(to_helper)
     sys.stdout.flush()
     os.dup2(null, STDOUT)  # the launcher reads the rows from metrics.jsonl
+    limit_output(folder / messages.OUTPUT, lambda: None)  # The helper limits it only while a launcher watches.
     run_in_this_process(arguments)
 
 

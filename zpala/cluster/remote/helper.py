@@ -56,7 +56,6 @@ REACH_S = 4.0
 OUTPUT_BYTES = 1 << 14  # maximum size of a node's stderr in one answer
 
 _ENDING_SIGNALS = (signal.SIGALRM, signal.SIGHUP, signal.SIGTERM)
-_OUTPUT = "output.txt"
 _PID = "pid"
 _SHIPPED = "shipped.json"
 _LAUNCH = "launch"  # The file exists once the process is released, and names its launch.
@@ -64,7 +63,7 @@ _STATUS = "exit-status"
 _START = "start.sh"
 # ``tidy`` deletes these files although they are not fetched: the launcher has copies, or they contain no results.
 _HELPER_FILES = (
-    _OUTPUT,
+    messages.OUTPUT,
     _PID,
     _LAUNCH,
     _STATUS,
@@ -109,7 +108,7 @@ class HelperRpcServer:
         """
         stage = self._stage(launch)  # first, so that the files of an ended node are complete
         has_ended = stage is ProcessStage.ENDED or (stage is ProcessStage.IDLE and self._held is not None)
-        output, output_size = _tail(self._folder / _OUTPUT, output_size)
+        output, output_size = _tail(self._folder / messages.OUTPUT, output_size)
         facts = read_process_facts(self._directory)
         state = newest_state(self._directory)
         return RemoteNodeListing(
@@ -206,10 +205,10 @@ class HelperRpcServer:
                 status=shlex.quote(str(folder / _STATUS)),
             )
             (folder / _START).write_bytes(os.fsencode(text))
-            for name in (_LAUNCH, _STATUS, _PID, _OUTPUT):
+            for name in (_LAUNCH, _STATUS, _PID, messages.OUTPUT):
                 (folder / name).unlink(missing_ok=True)
             Path(cwd).mkdir(parents=True, exist_ok=True)
-            with (folder / _OUTPUT).open("ab") as output:
+            with (folder / messages.OUTPUT).open("ab") as output:
                 self._held = subprocess.Popen(
                     ["/bin/sh", folder / _START],
                     stdin=subprocess.PIPE,
@@ -221,7 +220,7 @@ class HelperRpcServer:
                     pass_fds=[descriptor],
                     start_new_session=True,
                 )
-            limit_output(folder / _OUTPUT, self._held.poll)
+            limit_output(folder / messages.OUTPUT, self._held.poll)
         finally:
             os.close(descriptor)
 

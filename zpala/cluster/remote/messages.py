@@ -23,6 +23,7 @@ MESSAGE_MAX: Final = 16 * CHUNK_BYTES
 # Each node has a folder ~/zpala-runs/RUN/NODE on its machine, with these entries.
 RUNS: Final = "zpala-runs"
 HOSTS: Final = "hosts.txt"
+OUTPUT: Final = "output.txt"  # the stderr of the node
 CONFIG: Final = "config.toml"
 MANIFEST: Final = "manifest.toml"
 KEY: Final = "node.key"
