@@ -97,7 +97,7 @@ def test_tensorboard_gets_the_tags_and_the_step(tmp_path: Path) -> None:
         "charts/cluster_env_steps",
     }
     (event,) = events.Scalars("charts/episodic_return")
-    assert (event.step, event.value) == (120_000, 431.25)
+    assert (event.step, event.value) == (480_000, 431.25)
     assert events.Tags()["tensors"] == ["hyperparameters/text_summary"]
 
 

@@ -72,7 +72,7 @@ def run_node(
     """Logs ``steps`` and the last ``evaluations`` in a process that ends as a node does, and returns its stderr."""
     node.mkdir(parents=True, exist_ok=True)
     (node / "config.toml").write_text("[run]\nseed = 1\n")
-    rows = [{**ROW, "env_steps": env_steps} for env_steps in steps]
+    rows = [{**ROW, "cluster_env_steps": env_steps} for env_steps in steps]
     rows += [{**rows[-1], "eval/return": value, "eval/cluster_env_steps": steps[-1]} for value in evaluations]
     environ = {name: value for name, value in os.environ.items() if not name.startswith("WANDB_")}
     environ |= {"HOME": str(node), **variables}
@@ -97,8 +97,8 @@ def test_a_resumed_node_continues_its_run(tmp_path: Path) -> None:
     assert [row["_step"] for row in rows] == [100, 200, 300]
     assert {key: value for key, value in rows[-1].items() if "/" in key} == {
         **{key: value for key, value in ROW.items() if "/" in key},
-        "charts/env_steps": 300,
-        "charts/cluster_env_steps": ROW["cluster_env_steps"],
+        "charts/env_steps": ROW["env_steps"],
+        "charts/cluster_env_steps": 300,
     }
 
 

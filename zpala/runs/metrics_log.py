@@ -39,8 +39,8 @@ class MetricsLog:
     """Writes one node's metrics to metrics.jsonl and TensorBoard, from one thread.
 
     A full disk or an error of TensorBoard never ends a run, and only the first failure is logged. TensorBoard shows
-    the text ``hyperparameters``. ``env_steps`` is the step at which the node resumes, and TensorBoard discards all
-    later points.
+    the text ``hyperparameters``. ``env_steps`` is the step of the run at which the node resumes, and TensorBoard
+    discards all later points.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class MetricsLog:
             self._warn_once("metrics.jsonl", error)
         if self._writer is not None:
             try:
-                step = int(row.get("env_steps", 0))
+                step = step_of(row)
                 for tag, value in scalars(row).items():
                     self._writer.add_scalar(tag, value, step)
             except Exception as error:  # the writer passes on any error of its thread
@@ -115,6 +115,11 @@ class MetricsLog:
             self._warn_once("TensorBoard", error)
             return None
         return writer
+
+
+def step_of(row: Row) -> int:
+    """Returns the x value of ``row`` in TensorBoard and Weights & Biases: the env_steps of all nodes."""
+    return int(row.get("cluster_env_steps", row.get("env_steps", 0)))
 
 
 def scalars(row: Row) -> dict[str, float]:

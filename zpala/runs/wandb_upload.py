@@ -14,7 +14,7 @@ from pathlib import Path
 from threading import Event, Thread
 from typing import Any
 
-from zpala.runs.metrics_log import EVAL, EVAL_ENV_STEPS, EVAL_RETURN, Row, parse_rows, scalars
+from zpala.runs.metrics_log import EVAL, EVAL_ENV_STEPS, EVAL_RETURN, Row, parse_rows, scalars, step_of
 
 NETWORK_TIMEOUT_S = 10.0  # timeout for starting the W&B run and for sending its last rows
 FIRST_RETRY_S = 15.0  # doubles with every attempt, because each one leaves a folder
@@ -135,7 +135,7 @@ def with_growing_steps(rows: Iterable[Row]) -> Iterator[tuple[int, dict[str, flo
     """
     step = -1
     for row in rows:
-        if (env_steps := int(row.get("env_steps", 0))) > step:
+        if (env_steps := step_of(row)) > step:
             step = env_steps
             yield step, scalars(row)
         elif EVAL_RETURN in row:
