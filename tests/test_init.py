@@ -42,6 +42,11 @@ def test_status_and_stop_answer_without_pytorch() -> None:
 
 
 @pytest.mark.slow
+def test_plot_and_the_dashboard_need_no_memory_for_pytorch():
+    assert "torch" not in modules_loaded_by("import zpala.results.plot, zpala.cluster.dashboard")
+
+
+@pytest.mark.slow
 def test_gossip_loads_nothing_of_reinforcement_learning_or_the_commands() -> None:
     modules = modules_loaded_by("from zpala import Gossip, rank")
     assert "zpala.averaging" in modules

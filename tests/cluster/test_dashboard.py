@@ -119,8 +119,8 @@ def test_the_table_has_the_return_of_the_curves(tmp_path: Path, monkeypatch: pyt
 def test_without_a_run_directory_the_curves_come_from_the_replies(tmp_path: Path) -> None:
     (tmp_path / "hosts.txt").write_text("n0 127.0.0.1:5670", encoding="utf-8")
     run = WatchedRun(tmp_path / "hosts.txt", None)
-    for env_steps in (0, 10, 10, 30):
-        returns = {NODE_RETURN: env_steps / 10, CLUSTER_RETURN: env_steps / 5}
+    for env_steps, total in ((0, 0), (10, 10), (10, 10), (25, 25), (5, 30)):  # The node restarts before the last reply.
+        returns = {NODE_RETURN: total / 10, CLUSTER_RETURN: total / 5}
         reported_state = ReportedState(phase="running", progress=ProcessProgress(env_steps=env_steps))
         status = Status(
             node="n0",

@@ -4,6 +4,7 @@ import csv
 import json
 import re
 import sys
+import tracemalloc
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,8 @@ from zpala.cli import commands as cli
 from zpala.cluster.dashboard import chart_lines
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
-from zpala.results.curves import POINTS_MAX, SPS, csv_text, curve, iqm_curve, mean_curve, read_runs, title
+from zpala.results.curves import SPS, csv_text, iqm_curve, mean_curve, read_runs, title
+from zpala.results.metrics_index import POINTS_MAX, MetricsIndex
 from zpala.results.plot import plot_runs
 from zpala.runs.absent_nodes import Evaluators
 from zpala.runs.directory import NodeDirectory, create_node_directory
@@ -120,14 +122,41 @@ def test_evaluations_on_another_machine_are_named(run: Path) -> None:
         plot_runs([run], out=None, metric="eval/return")
 
 
-def test_points_are_thinned_and_keep_both_ends() -> None:
+def test_points_are_thinned_and_keep_both_ends(tmp_path: Path) -> None:
     rows = rows_of([100 + index % 7 for index in range(3000)])
-    thinned = curve("n0", rows)
+    (thinned,) = read_runs([make_run(tmp_path, {"n0": rows})])[0].curves
     time_s = thinned.metric("time_s")
     assert (len(time_s), time_s[0], time_s[-1]) == (POINTS_MAX, 10, 30_000)
     env_steps = (thinned.metric(SPS) * np.diff(time_s, prepend=0.0)).sum()
     assert env_steps == pytest.approx(rows[-1]["env_steps"]), "no env_step is lost between the kept points"
-    assert len(curve("n0", rows[:10]).rows) == 10
+
+
+@pytest.mark.parametrize("evaluation", [{}, {"eval/return": 1.0}])
+def test_more_rows_take_almost_no_more_memory(evaluation, tmp_path, monkeypatch):
+    monkeypatch.setattr("zpala.results.metrics_index.EVALUATIONS_MAX", 100)
+    peaks = []
+    for count in (1000, 3000):
+        run = make_run(tmp_path / str(count), {"n0": [row | evaluation for row in rows_of([100] * count)]})
+        tracemalloc.start()
+        read_runs([run])
+        peaks.append(tracemalloc.get_traced_memory()[1])
+        tracemalloc.stop()
+    assert (peaks[1] - peaks[0]) / 2000 < 200, "bytes for each row"
+
+
+def test_an_index_follows_a_file_that_grows_or_is_replaced(tmp_path):
+    rows = rows_of([100] * 4)
+    text = "".join(json.dumps(row) + "\n" for row in rows)
+    file = tmp_path / "metrics.jsonl"
+    index = MetricsIndex(file)
+    for content, expected in (
+        (text[: text.index("\n") + 1], rows[:1]),
+        (text[:-9], rows[:3]),
+        (text, rows),
+        (text.partition("\n")[2], rows[1:]),
+    ):
+        file.write_text(content)
+        assert index.curve_rows() == expected
 
 
 def test_the_mean_is_of_the_nodes_that_have_a_value() -> None:
@@ -355,6 +384,29 @@ def test_steps_that_a_resumed_node_made_again_are_drawn_once(tmp_path: Path) -> 
     killed_after_6_resumed_from_3 = [*rows[:6], *rows[3:]]
     (found,) = read_runs([make_run(tmp_path / "run", {"n0": killed_after_6_resumed_from_3})])
     assert found.curves[0].metric("env_steps").tolist() == [row["env_steps"] for row in rows]
+
+
+def test_a_resume_that_drops_an_unfinished_batch_draws_no_dip(tmp_path):
+    logged = [(1, 2000, 20), (2, 4600, 30), (3, 4096, 26), (4, 7000, 35)]  # The third row follows the resume.
+    rows = [
+        {"time_s": time_s, "cluster_time_s": time_s, "env_steps": steps // 2, "cluster_env_steps": steps}
+        | {"charts/episodic_return": return_, "charts/cluster_return": return_}
+        for time_s, steps, return_ in logged
+    ]
+    runs = read_runs([make_run(tmp_path, {"n0": rows})])
+    for over_time in (False, True):
+        lines: Any = chart_lines(runs, over_time=over_time)["lines"]
+        assert all(line["return"] == sorted(line["return"]) for line in lines)
+
+
+def test_names_are_no_formulas_in_a_spreadsheet(tmp_path):
+    names = ["=baseline", "+noise", "-bias", "@home", " =1", "'=quoted", "'plain"]
+    runs = [make_run(tmp_path / name, {"n0": rows_of([100])}, run__seed=seed) for seed, name in enumerate(names)]
+    text = csv_text(read_runs(runs))
+    cells = [line["run"] for line in csv.DictReader(text.splitlines())]
+    assert cells == [*(f"'{name}" for name in names[:-1]), "'plain"]
+    (tmp_path / "points.csv").write_text(text)
+    assert [run.name for run in read_runs([tmp_path / "points.csv"])] == names
 
 
 def test_a_node_without_a_step_is_left_out(run: Path) -> None:

@@ -5,6 +5,7 @@ reads the metrics in the run directory. Requests are answered from this state. T
 ``dashboard_page/``.
 """
 
+import functools
 import socket
 import threading
 import time
@@ -36,6 +37,7 @@ from zpala.results.curves import (
     metric_names,
     read_run,
 )
+from zpala.results.metrics_index import MetricsIndex
 from zpala.runs.directory import directory_name
 from zpala.runs.metrics_log import EVAL, EVAL_RETURN
 from zpala.runs.rendezvous import facts_of
@@ -140,8 +142,10 @@ class WatchedRun:
         # The sizes of the metrics files at the last reading. Modification times can't be used,
         # because files from several machines have the times of several clocks.
         self._sizes: list[int] = []
+        self._index_of = functools.cache(MetricsIndex)
         # Without a run directory, each node's status replies are kept as rows of metrics.
         self._rows: dict[str, list[dict[str, Any]]] = {}
+        self._reported: dict[str, int] = {}  # the env_steps in each node's last reply
         self._started = time.monotonic()
 
     def start(self) -> None:
@@ -169,7 +173,7 @@ class WatchedRun:
         sizes = [file.stat().st_size for file in files]
         if sizes != self._sizes:
             with suppress(RunDirectoryError):  # there are no metrics yet
-                self.curves = replace(read_run(self._directory), label=self.curves.label)
+                self.curves = replace(read_run(self._directory, index_of=self._index_of), label=self.curves.label)
             self._sizes = sizes
 
     def _ask(self) -> None:
@@ -210,9 +214,17 @@ class WatchedRun:
         time_s = time.monotonic() - self._started
         for name, status in statuses.items():
             rows = self._rows.get(name, [])
-            if status.reported_state.progress.env_steps > (rows[-1]["env_steps"] if rows else 0):
-                phase = status.reported_state.phase if rows else ""  # The first row has no speed.
-                self._rows[name] = [*rows, {**metrics_of(status), "time_s": time_s, "phase": phase}]
+            # A reply counts only the env_steps since the node's last start.
+            reported = status.reported_state.progress.env_steps
+            before = self._reported.get(name, 0)
+            if reported < before:
+                before = 0
+            self._reported[name] = reported
+            if reported > before:
+                env_steps = (rows[-1]["env_steps"] if rows else 0) + reported - before
+                phase = status.reported_state.phase if before else ""  # The first row after a start has no speed.
+                row = {**metrics_of(status), "env_steps": env_steps, "time_s": time_s, "phase": phase}
+                self._rows[name] = [*rows, row]
         total = sum(rows[-1]["env_steps"] for rows in self._rows.values())
         for rows in self._rows.values():
             rows[-1].setdefault("cluster_env_steps", total)

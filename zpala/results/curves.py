@@ -3,7 +3,8 @@
 import csv
 import io
 import logging
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -16,20 +17,19 @@ from zpala.errors import ConfigError, RunDirectoryError, list_names
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.phases import LEARNING, Phase
 from zpala.results.atari_scores import experiment_of, game_name, protocol_of, recorded_environment
+from zpala.results.metrics_index import CLUSTER_TIME, POINTS_MAX, MetricsIndex, number_of, thinned
 from zpala.runs.absent_nodes import has_seen_end, run_ids
 from zpala.runs.directory import node_directories, read_facts
 from zpala.runs.manifest import Manifest, read_revisions
-from zpala.runs.metrics_log import CONTROLLER_METRICS, EVAL, EVAL_CRASHED, EVAL_ENV_STEPS, EVAL_RETURN, read_rows
+from zpala.runs.metrics_log import CONTROLLER_METRICS, EVAL, EVAL_CRASHED, EVAL_ENV_STEPS
 from zpala.runs.rendezvous import started_runs
 from zpala.system.paths import decode_text
 from zpala.system.user_code.file_importer import file_label
 
-POINTS_MAX = 400  # points in the curve of one node, besides its evaluations
 RESAMPLES = 2_000  # number of resamples for a bootstrap interval
 NODE_RETURN = "charts/episodic_return"
 CLUSTER_RETURN = "charts/cluster_return"
 CRASHED = "charts/crashed_share"
-CLUSTER_TIME = "cluster_time_s"
 GAP_S = 1.0  # A node that has missed less of the run's training time has no gap in its curve.
 SPS = "sps"  # env_steps per second since the curve's previous point
 # A CSV file begins with the name columns, followed by the numeric columns. Each numeric column maps to a metric.
@@ -45,6 +45,8 @@ NUMBER_COLUMNS = {
 }
 # A CSV file of several games also has these name columns.
 GAME_COLUMNS = ("game", "protocol")
+# A spreadsheet evaluates a cell that begins like this, unless an apostrophe precedes it.
+_FORMULA = re.compile(r"['\s]*[=+@-]")
 
 Vector = NDArray[np.float64]
 Row = Mapping[str, Any]
@@ -61,10 +63,7 @@ class Curve:
 
     def metric(self, name: str) -> Vector:
         """Returns the metric ``name`` at each point, or NaN where it is not a finite number."""
-        values = [row.get(name) for row in self.rows]
-        numbers = [value if isinstance(value, int | float) else np.nan for value in values]
-        # An integer may be too large for a float.
-        return np.array([value if abs(value) < 1e308 else np.nan for value in numbers], np.float64)
+        return np.array([number_of(row, name) for row in self.rows], np.float64)
 
     def newest(self, name: str) -> float | None:
         """Returns the last known value of the metric ``name``."""
@@ -133,16 +132,15 @@ class RunCurves:
 
 
 def curve(node: str, rows: Sequence[Row]) -> Curve:
-    """Downsamples the rows of a metrics.jsonl, which all have ``time_s`` and ``env_steps``.
+    """Returns the curve through rows of a metrics.jsonl, which all have ``time_s`` and ``env_steps``.
 
     Speeds are computed from the counters, because a logged speed covers only its own interval.
     """
-    evaluations = [index for index, row in enumerate(rows) if EVAL_RETURN in row]
-    thinned = Curve(node, [rows[index] for index in sorted({*_thinned(len(rows)), *evaluations})])
-    elapsed_s = np.diff(thinned.metric("time_s"), prepend=0.0)
-    new_env_steps = np.diff(thinned.metric("env_steps"), prepend=0.0)
+    logged = Curve(node, rows)
+    elapsed_s = np.diff(logged.metric("time_s"), prepend=0.0)
+    new_env_steps = np.diff(logged.metric("env_steps"), prepend=0.0)
     points = []
-    for row, seconds, env_steps in zip(thinned.rows, elapsed_s, new_env_steps, strict=True):
+    for row, seconds, env_steps in zip(rows, elapsed_s, new_env_steps, strict=True):
         has_trained = str(row.get("phase", Phase.RUNNING)) in LEARNING and seconds > 0 and env_steps > 0
         speed = env_steps / seconds if has_trained else None
         points.append({"cluster_env_steps": row["env_steps"], **row, SPS: speed})
@@ -180,11 +178,13 @@ def read_runs(paths: Sequence[Path], labels: Sequence[str] = ()) -> list[RunCurv
     return [replace(run, label=labels[lines.index(run.label)]) for run in runs]
 
 
-def read_run(run: Path, whole_path: bool = False) -> RunCurves:
-    """Reads one run directory, or raises RunDirectoryError if no node has logged a step."""
+def read_run(run: Path, whole_path: bool = False, index_of: Callable[[Path], MetricsIndex] = MetricsIndex) -> RunCurves:
+    """Reads one run directory, or raises RunDirectoryError if no node has logged a step.
+
+    With an ``index_of`` that caches its results, a later call reads only the new rows.
+    """
     nodes = node_directories(run)
-    logged = {node: rows for node in nodes if (rows := _training_rows(node))}
-    curves = tuple(curve(node.name, rows) for node, rows in logged.items())
+    curves = tuple(curve(node.name, rows) for node in nodes if (rows := index_of(node / "metrics.jsonl").curve_rows()))
     if not curves:
         raise RunDirectoryError(
             f"{run}: no node of this run has logged a step yet. Wait for the first row of metrics.jsonl."
@@ -220,32 +220,6 @@ def _trained_nodes(curves: Sequence[Curve]) -> int:
     hosts.txt can't tell it: the file may have spare lines, and a node's copy lacks the lines that were appended later.
     """
     return int(max((node_curve.newest("cluster_nodes") or 0 for node_curve in curves), default=0))
-
-
-def _training_rows(node: Path) -> list[Row]:
-    """Returns the rows of a node's metrics.jsonl that have a time and env_steps above 0.
-
-    A node that was killed and resumed logs the steps after its last checkpoint a second time. The
-    later rows then replace the earlier ones, unless other nodes have continued the run meanwhile. The
-    last evaluations of a run have equal env_steps and time, and all of their rows are kept.
-    """
-    path = node / "metrics.jsonl"
-    if not path.exists():
-        return []
-    kept: list[Row] = []
-    for row in read_rows(path):
-        position = (row.get("env_steps"), row.get("time_s"))
-        if not all(isinstance(value, int | float) for value in position):
-            continue
-        while kept and (kept[-1]["env_steps"], kept[-1]["time_s"]) >= position:
-            if EVAL_RETURN in row and kept[-1]["env_steps"] == row["env_steps"]:
-                break
-            cluster_times_s = Curve(node.name, [kept[-1], row]).metric(CLUSTER_TIME)
-            if cluster_times_s[0] < cluster_times_s[1]:
-                break
-            kept.pop()
-        kept.append(row)
-    return [row for row in kept if row["env_steps"] > 0]
 
 
 def _learning_settings(manifests: Sequence[Manifest]) -> dict[str, Any]:
@@ -407,7 +381,7 @@ def mean_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector]
         return np.empty(0), np.empty(0)
     # An evenly spaced grid would miss the peaks of a curve with few points.
     grid = np.unique(np.concatenate([x for x, _ in known]))
-    grid = grid[_thinned(len(grid))]
+    grid = grid[thinned(len(grid))]
     values = np.stack([np.interp(grid, x, y, left=np.nan, right=np.nan) for x, y in known])
     has_value = ~np.isnan(values).all(axis=0)
     return grid[has_value], np.nanmean(values[:, has_value], axis=0)
@@ -449,11 +423,6 @@ def interquartile_mean(values: Vector) -> Vector:
     return mean
 
 
-def _thinned(count: int) -> list[int]:
-    """Returns at most ``POINTS_MAX`` evenly spaced indexes, with the first and the last."""
-    return [round(position) for position in np.linspace(0, count - 1, min(count, POINTS_MAX))]
-
-
 def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
     """Returns the learning curves as CSV, with a line for each point of each node. A missing value is left empty."""
     further = [*metric_names(runs, "env/"), *metric_names(runs, EVAL), *crash_metrics(runs)]
@@ -466,13 +435,23 @@ def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     game_columns = GAME_COLUMNS if len(by_game(runs)) > 1 else ()
-    writer.writerow([*NAME_COLUMNS, *game_columns, *columns])
+    writer.writerow([*NAME_COLUMNS, *game_columns, *map(_text_cell, columns)])
     for run in runs:
         game = (run.game, run.protocol) if game_columns else ()
         for node_curve in run.curves:
+            names = [_text_cell(name) for name in (run.label, run.name, node_curve.node, *game)]
             for values in zip(*map(node_curve.metric, columns.values()), strict=True):
-                writer.writerow([run.label, run.name, node_curve.node, *game, *map(_csv_field, values)])
+                writer.writerow([*names, *map(_csv_field, values)])
     return text.getvalue()
+
+
+def _text_cell(text: str) -> str:
+    return f"'{text}" if _FORMULA.match(text) else text
+
+
+def _text_of(cell: str) -> str:
+    """Undoes ``_text_cell``."""
+    return cell.removeprefix("'") if _FORMULA.match(cell) else cell
 
 
 def _csv_field(value: np.float64) -> str:
@@ -490,9 +469,8 @@ def _read_csv(path: Path) -> list[RunCurves]:
         if not set(columns) <= set(reader.fieldnames or ()):
             raise RunDirectoryError(f"{path}: it lacks one of {','.join(columns)}. {advice}")
         for line in reader:
-            label, run, node = map(line.pop, NAME_COLUMNS)
-            game, protocol = (line.pop(name, "") for name in GAME_COLUMNS)
-            row = {NUMBER_COLUMNS.get(name, name): float(text or "nan") for name, text in line.items()}
+            label, run, node, game, protocol = (_text_of(line.pop(name, "")) for name in NAME_COLUMNS + GAME_COLUMNS)
+            row = {NUMBER_COLUMNS.get(name) or _text_of(name): float(text or "nan") for name, text in line.items()}
             runs.setdefault((label, run, game, protocol), {}).setdefault(node, []).append(row)
     except (OSError, ValueError, TypeError, csv.Error) as error:
         raise RunDirectoryError(f"{path}: can't be read ({error}). {advice}") from None

@@ -4,6 +4,8 @@ An environment's changes to that state must not affect zpala, and zpala's change
 
 PyTorch's default dtype is not restored, because a model inside an environment may need it in every step.
 So zpala's code always passes dtypes explicitly.
+
+The functions import PyTorch late, because ``zpala plot`` and the dashboard would otherwise need its memory, too.
 """
 
 import locale
@@ -15,13 +17,16 @@ import threading
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
 
 import numpy as np
-import torch
 
 from zpala.system.added_sys_paths import note_added_folders
 from zpala.system.fork_safe_lock import ForkSafeLock
 from zpala.system.logging_setup import restore_loggers
+
+if TYPE_CHECKING:
+    import torch
 
 # Hold this lock while building a network: PyTorch draws initial weights from its global random generator.
 network_lock = ForkSafeLock()
@@ -37,6 +42,8 @@ def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
     Unless ``importing`` is set, the block starts in the working directory that the user's code last
     changed to, so that an environment's constructor finds its files.
     """
+    import torch
+
     global _directory_of_environments
     numpy_errors = np.geterr()
     filters = list(warnings.filters)
@@ -83,6 +90,8 @@ def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
 
 
 def _default_device() -> torch.device:
+    import torch
+
     return torch.empty(0).device  # In PyTorch 2.9, ``get_default_device`` fails after ``set_default_device(None)``.
 
 
@@ -94,12 +103,16 @@ class _RandomStates:
         self._threads = 0
 
     def __enter__(self) -> None:
+        import torch
+
         with self._lock:
             if not self._threads:
                 self._states = random.getstate(), np.random.get_state(legacy=False), torch.get_rng_state()
             self._threads += 1
 
     def __exit__(self, *exception: object) -> None:
+        import torch
+
         with self._lock:
             self._threads -= 1
             if not self._threads:
@@ -114,6 +127,8 @@ preserved_random_states = _RandomStates()
 @contextmanager
 def torch_threads(count: int) -> Iterator[None]:
     """Makes PyTorch use ``count`` threads for the calling thread until the block ends."""
+    import torch
+
     with _lock:
         before = torch.get_num_threads()
         torch.set_num_threads(count)
