@@ -258,7 +258,7 @@ def exported_policy(run: zpala.Run, file: Path) -> Callable[[Any], Any]:
 
     def policy(observation: Any) -> Any:
         inputs.update({name: np.array([part]) for name, part in by_dotted_name({"observation": observation}).items()})
-        action, _, *state = session.run(None, inputs)
+        action, *state = session.run(["action", "next_state"] if "state" in inputs else ["action"], inputs)
         if state:
             inputs["state"] = state[0]
         return action[0]

@@ -186,4 +186,5 @@ def test_constraints_cover_the_direct_dependencies() -> None:
     for requirement in requirements:
         name, bound = re.fullmatch(r"([A-Za-z0-9-]+)(?:\[\w+\])?(.*)", requirement).groups()  # type: ignore[union-attr]
         assert name.lower() in pinned
-        assert re.fullmatch(r">=[0-9.]+", bound), f"{requirement}: a lower bound only"
+        upper = r",<[0-9.]+" if name == "ale-py" else ""  # Its releases can change the scores of games.
+        assert re.fullmatch(r">=[0-9.]+" + upper, bound), f"{requirement}: a lower bound only"

@@ -150,7 +150,7 @@ def test_only_the_average_plays_by_default(run: Path) -> None:
     default, all_nodes = document(), document("--all-nodes")
     assert [score["node"] for score in all_nodes["scores"]] == ["n0", "n1", MEAN]
     assert default == {**all_nodes, "scores": all_nodes["scores"][-1:]}
-    assert "--all-nodes" in evaluate_runs([run], EvaluationOptions(1)).table()
+    assert "the average of n0, n1 has played" in evaluate_runs([run], EvaluationOptions(1)).table()
 
 
 def test_nodes_that_never_averaged_their_models_all_play(run: Path) -> None:

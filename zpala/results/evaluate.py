@@ -35,7 +35,7 @@ from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.environments.stepping.preflight import time_limit_of
 from zpala.environments.wrapping.wrapper_state import WrapperState
-from zpala.errors import ConfigError
+from zpala.errors import ConfigError, list_names
 from zpala.results.atari_scores import game_name, human_normalized, protocol_of, recorded_environment
 from zpala.results.controller_comparison import Comparison, compare
 from zpala.results.rollouts import PolicyStep, compare_with_training, controller_turns, load_agent, playing_pool, turns
@@ -139,6 +139,7 @@ class Evaluation:
         protocol: The conditions under which an Atari game was played, such as "sticky actions (0.25)", and
             those of training if they differ. It is "" for other environments.
         max_distance: The largest relative distance of a node's parameters from the mean of all nodes.
+        nodes: The names of the nodes whose parameters are in the average. It is empty for the runs of several seeds.
 
     Example:
         ```python
@@ -156,6 +157,7 @@ class Evaluation:
     comparison: Comparison | None = None
     protocol: str = ""
     max_distance: float = 0.0
+    nodes: tuple[str, ...] = ()
 
     def json(self) -> str:
         """Returns all results as a JSON string, as ``zpala eval --json`` prints it."""
@@ -164,6 +166,7 @@ class Evaluation:
             "protocol": self.protocol,
             "greedy": self.greedy,
             "max_distance": self.max_distance,
+            "nodes": self.nodes,
             "scores": [asdict(score) for score in self.scores],
             "missing": self.missing,
             "warning": self.warning,
@@ -192,8 +195,8 @@ class Evaluation:
         lines = [render_table(table)]
         if agents == [MEAN]:
             lines.append(
-                f"the nodes' parameters are within {self.max_distance:.2e} of their average, relative to its size; "
-                "--all-nodes also plays each node"
+                f"the average of {list_names(self.nodes)} has played; their largest distance from it is "
+                f"{self.max_distance:.2e}. --all-nodes also plays each node"
             )
         if self.protocol:
             lines.append(f"Atari protocol: {self.protocol}")
@@ -353,8 +356,9 @@ def evaluate_runs(
     warning = " ".join(sorted(warnings))
     greedy = not options.stochastic
     protocol = _describe_protocol(config.environment, manifest)
+    nodes = () if are_seeds else tuple(saved.node for saved in checkpoints)
     return Evaluation(
-        config.environment.id, greedy, tuple(scores), tuple(missing), warning, comparison, protocol, max_distance
+        config.environment.id, greedy, tuple(scores), tuple(missing), warning, comparison, protocol, max_distance, nodes
     )
 
 
