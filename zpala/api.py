@@ -10,7 +10,7 @@ from typing import Any, Literal, TypedDict, Unpack
 from numpy.typing import ArrayLike, NDArray
 
 from zpala.callback import Callback
-from zpala.cluster.launch import choose_nodes, launch
+from zpala.cluster.launch import choose_nodes, launch, settings_of_launch
 from zpala.cluster.plan import RemoteOptions
 from zpala.config.cli_options import OPTIONS
 from zpala.config.precedence import load_config
@@ -104,6 +104,7 @@ def evaluate(
     env_args: Mapping[str, object] | None = None,
     algorithm: Code | None = None,
     network: Code | None = None,
+    wrappers: Sequence[Code] | None = None,
     trust: bool = False,
 ) -> Evaluation:
     """Plays episodes with the trained agent of a run, as ``zpala eval`` does.
@@ -125,6 +126,7 @@ def evaluate(
         env_args: Arguments of the environment that differ from the run's.
         algorithm: An algorithm class that replaces the run's.
         network: A network class that replaces the run's.
+        wrappers: Wrappers that replace the run's.
         trust: Whether to execute the code that the run names, even if you have not trained the run
             on this machine.
 
@@ -144,7 +146,7 @@ def evaluate(
         print(evaluation.scores[-1].mean)
         ```
     """
-    overrides = _overrides(env, algorithm, network, env_args, controller)
+    overrides = _overrides(env, algorithm, network, env_args, controller, wrappers)
     return evaluate_runs(
         [Path(run)],
         EvaluationOptions(index(episodes), stochastic=stochastic, seed=index(seed), all_nodes=all_nodes),
@@ -164,6 +166,8 @@ def load_policy(
     env: Code | None = None,
     algorithm: Code | None = None,
     network: Code | None = None,
+    wrappers: Sequence[Code] | None = None,
+    controller: Code | None = None,
     trust: bool = False,
 ) -> Policy:
     """Loads the trained policy of a run, so that your own code can ask it for actions.
@@ -180,6 +184,8 @@ def load_policy(
         env: An environment that replaces the run's.
         algorithm: An algorithm class that replaces the run's.
         network: A network class that replaces the run's.
+        wrappers: Wrappers that replace the run's.
+        controller: The controller that the policy corrects, if another version of Python has pickled the run's.
         trust: Whether to execute the code that the run names, even if you have not trained the run
             on this machine.
 
@@ -197,7 +203,8 @@ def load_policy(
         action = policy(observation)
         ```
     """
-    agent = load_trained(Path(run), node, checkpoint, _overrides(env, algorithm, network), trust=trust)
+    overrides = _overrides(env, algorithm, network, controller=controller, wrappers=wrappers)
+    agent = load_trained(Path(run), node, checkpoint, overrides, trust=trust)
     return Policy(agent, stochastic=stochastic, seed=index(seed))
 
 
@@ -299,6 +306,7 @@ def video(
     env: Code | None = None,
     algorithm: Code | None = None,
     network: Code | None = None,
+    wrappers: Sequence[Code] | None = None,
     env_args: Mapping[str, object] | None = None,
     trust: bool = False,
 ) -> Path:
@@ -318,6 +326,7 @@ def video(
         env: An environment that replaces the run's.
         algorithm: An algorithm class that replaces the run's.
         network: A network class that replaces the run's.
+        wrappers: Wrappers that replace the run's.
         env_args: Arguments of the environment that differ from the run's.
         trust: Whether to execute the code that the run names, even if you have not trained the run
             on this machine.
@@ -335,7 +344,7 @@ def video(
         zpala.video("runs/latest", "agent.mp4", episodes=3)
         ```
     """
-    overrides = _overrides(env, algorithm, network, env_args)
+    overrides = _overrides(env, algorithm, network, env_args, wrappers=wrappers)
     file = result_path(Path(run), "video.mp4") if out is None else Path(out)
     record_video(
         Path(run),
@@ -581,6 +590,8 @@ def train(
         gpus=to_builtin_types("gpus", gpus),
     )
     chosen = choose_nodes(nodes, machines, config.run.directory if resume else None, earlier_nodes)
+    if not resume:
+        config = settings_of_launch(config, file, overrides, chosen, resume=resume)
     run, status = launch(config, nodes=chosen, resume=resume)
     if status == ExitCode.INTERRUPTED:
         raise KeyboardInterrupt
@@ -613,6 +624,7 @@ def _overrides(
     network: Code | None,
     env_args: Mapping[str, object] | None = None,
     controller: object = None,
+    wrappers: Sequence[Code] | None = None,
 ) -> dict[str, object]:
     """Returns the arguments that are not None as settings, to replace those of a trained run."""
     given = {
@@ -620,6 +632,7 @@ def _overrides(
         "algorithm.name": algorithm,
         "network.name": network,
         "environment.controller": controller,
+        "environment.wrappers": wrappers,
     }
     replaced = {field: value for field, value in given.items() if value is not None}
     arguments = {f"environment.args.{name}": value for name, value in (env_args or {}).items()}

@@ -288,3 +288,34 @@ def test_only_a_run_that_continues_keeps_its_number_of_nodes() -> None:
     assert count(launch_command(run__seed=2), is_seed=True) == 5, "--seeds doesn't repeat a finished seed"
     start_run(launch_command(6, run__directory="named"))
     assert count(launch_command(run__directory="named")) == 6
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "reason"),
+    [
+        ("manifests/000001.toml", "", "damaged"),
+        ("manifests/000001.toml", None, "missing"),
+        ("run.json", '{"format_version": 4, "versions": {"zpala": "0.4.0"}}', "commit dbca81d0"),
+        ("run.json", '{"format_version": 99, "versions": {"zpala": "9.0.0"}}', "Update zpala"),
+    ],
+)
+def test_a_run_that_cannot_be_read_is_named(
+    caplog: pytest.LogCaptureFixture, file: str, text: str | None, reason: str
+) -> None:
+    run = start_run(launch_command())
+    (run / "nodes/n0" / file).unlink()
+    if text is not None:
+        (run / "nodes/n0" / file).write_text(text)
+    assert choose_run(launch_command(), ResumeMode.UNFINISHED) != run
+    assert f"{run} is not continued" in caplog.text
+    assert reason in caplog.text
+    with pytest.raises(RunDirectoryError, match=reason):
+        choose_run(launch_command(run__directory=str(run)), ResumeMode.UNFINISHED)
+
+
+def test_a_run_of_another_python_is_named_if_its_settings_differ(caplog: pytest.LogCaptureFixture) -> None:
+    first = launch_command(algorithm__gamma=0.5)
+    first.manifest.versions["python"] = "3.11.2"
+    run = start_run(first)
+    assert choose_run(launch_command(), ResumeMode.UNFINISHED) != run
+    assert f"{run} is not continued, because algorithm.gamma" in caplog.text

@@ -302,15 +302,18 @@ def test_runs_are_pooled_only_if_everything_that_affects_learning_is_equal(tmp_p
     assert len(set(labels)) == len(runs) - 1
 
 
-@pytest.mark.parametrize(("change", "age"), [(-1, "an older"), (1, "a newer")])
+@pytest.mark.parametrize(
+    ("limit", "number", "age"), [("OLDEST_FORMAT", FORMAT_VERSION + 1, "an older"), ("FORMAT_VERSION", 6, "a newer")]
+)
 def test_another_format_is_refused_with_the_version_that_wrote_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: int, age: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str, number: int, age: str
 ) -> None:
     run = untrained(tmp_path)
     (run / "nodes/n0/metrics.jsonl").write_text('{"time_s": 1.0, "env_steps": 1}\n')
     command = Invocation(configure(run__directory=str(run)), manifest_with(), "n0 a:1\n", "n0")
     importing = configure(algorithm__name="dqn", run__steps_from=[str(run)])
-    monkeypatch.setattr("zpala.runs.directory.FORMAT_VERSION", FORMAT_VERSION - change)
+    monkeypatch.setattr(f"zpala.runs.directory.{limit}", number)
+    monkeypatch.setattr("zpala.runs.directory._LAST_READERS", {FORMAT_VERSION: "0123abcd"})
     for read in (
         lambda: load_policy(run),
         lambda: read_runs([run]),

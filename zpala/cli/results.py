@@ -8,13 +8,25 @@ from typing import Annotated
 import typer
 
 from zpala.cli.parameters import Json, Trust, path_argument, path_option
-from zpala.config.cli_options import parse_argument, parse_value
+from zpala.config.cli_options import PLAYING_CODE, parse_argument, parse_assignment, parse_value
 from zpala.errors import ConfigError
 from zpala.system.stdio import print_result
 from zpala.system.tables_and_progress import progress
 
 AGENT_HELP = "Run directory, a node's folder in it, one checkpoint, or RUN/best."
 
+ChangedEnv = Annotated[
+    str | None,
+    typer.Option("--env", metavar="ID", help="Environment that replaces the run's, such as path/to/file.py:make."),
+]
+ChangedCode = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--set",
+        metavar="SETTING=CODE",
+        help="Other code that replaces the run's, such as network.name=mine.py:Net. Repeatable.",
+    ),
+]
 ChangedEnvArgs = Annotated[
     list[str] | None,
     typer.Option("--env-arg", metavar="KEY=VALUE", help="Argument of the environment that differs from training."),
@@ -57,6 +69,8 @@ def evaluate(
     node: Annotated[str | None, typer.Option(metavar="NAME", help="Evaluate only this node.")] = None,
     all_nodes: Annotated[bool, typer.Option("--all-nodes", help="Also evaluate the agent of each node.")] = False,
     checkpoint: Checkpoint = None,
+    env: ChangedEnv = None,
+    code: ChangedCode = None,
     env_arg: ChangedEnvArgs = None,
     controller: Controller = None,
     stochastic: Stochastic = None,
@@ -84,7 +98,7 @@ def evaluate(
     and the last lines say whether the agent is better. Several games get one table each, and Atari games
     a summary of their human-normalised scores.
     """
-    overrides = _overrides(env_arg, controller)
+    overrides = _overrides(env, code, env_arg, controller)
     with progress("loading PyTorch"):
         from zpala.results.evaluate import Evaluation, EvaluationOptions
         from zpala.results.multi_game_eval import evaluate_games
@@ -108,6 +122,8 @@ def evaluate(
         and checkpoint in (None, "best")
     ):
         words = [str(runs[0] / (checkpoint or "")), *(f"--env-arg={text}" for text in env_arg or ())]
+        words += [f"--env={env}"] if env else []
+        words += [f"--set={text}" for text in code or ()]
         words += [f"--controller={controller}"] if controller else []
         if stochastic is not None:
             words.append("--stochastic" if stochastic else "--greedy")
@@ -157,6 +173,8 @@ def plot(
     ] = 0,
     stochastic: Stochastic = None,
     controller: Controller = None,
+    env: ChangedEnv = None,
+    code: ChangedCode = None,
     env_arg: ChangedEnvArgs = None,
     trust: Trust = False,
 ) -> None:
@@ -173,13 +191,15 @@ def plot(
             from zpala.results.episode_plot import draw_episode
             from zpala.runs.checkpoints import result_path
         out = out or result_path(runs[0], "episode.png")
-        overrides = _overrides(env_arg, controller)
+        overrides = _overrides(env, code, env_arg, controller)
         print_result(
             draw_episode(
                 runs[0], out, show=show or (), seed=seed, stochastic=stochastic, overrides=overrides, trust=trust
             )
         )
         return
+    if env or code:
+        raise ConfigError("--env and --set are for the plot of an episode. Add --episode.")
     if show or seed or controller or env_arg:
         raise ConfigError("--show, --seed, --controller and --env-arg are for the plot of an episode. Add --episode.")
     if stochastic is not None:
@@ -204,11 +224,13 @@ def video(
     seed: Annotated[int, typer.Option(metavar="N", min=0, help="Seed of the environment and of sampled actions.")] = 0,
     stochastic: Stochastic = None,
     checkpoint: Checkpoint = None,
+    env: ChangedEnv = None,
+    code: ChangedCode = None,
     env_arg: ChangedEnvArgs = None,
     trust: Trust = False,
 ) -> None:
     """Record a video of the trained agent, with its score."""
-    overrides = _overrides(env_arg)
+    overrides = _overrides(env, code, env_arg)
     with progress("loading PyTorch"):
         from zpala.results.video import record_video
         from zpala.runs.checkpoints import result_path
@@ -233,20 +255,31 @@ def export(
         Path | None, path_option(metavar="FILE.onnx", help="Default: RUN/policy.onnx, or beside the checkpoints.")
     ] = None,
     checkpoint: Checkpoint = None,
+    env: ChangedEnv = None,
+    code: ChangedCode = None,
     trust: Trust = False,
 ) -> None:
     """Write the trained policy as an ONNX file. It needs neither zpala nor PyTorch."""
+    overrides = _overrides(env, code)
     with progress("exporting the policy"):
         from zpala.results.onnx_export import export as export_policy
         from zpala.runs.checkpoints import result_path
 
-        summary = export_policy(run, out or result_path(run, "policy.onnx"), checkpoint, trust=trust)
+        out = out or result_path(run, "policy.onnx")
+        summary = export_policy(run, out, checkpoint, overrides=overrides, trust=trust)
     print_result(summary)
 
 
-def _overrides(env_args: list[str] | None, controller: str | None = None) -> dict[str, object]:
-    """Converts ``--env-arg`` and ``--controller`` to settings that override those of the trained run."""
-    overrides = dict(parse_argument("environment.args", text) for text in env_args or [])
+def _overrides(
+    env: str | None, code: list[str] | None, env_args: list[str] | None = None, controller: str | None = None
+) -> dict[str, object]:
+    """Converts ``--env``, ``--set``, ``--env-arg`` and ``--controller`` to settings that replace the trained run's."""
+    overrides = dict(map(parse_assignment, code or []))
+    if others := sorted(overrides.keys() - PLAYING_CODE):
+        raise ConfigError(f"--set {others[0]}: a trained run takes only {', '.join(PLAYING_CODE)}.")
+    overrides.update(parse_argument("environment.args", text) for text in env_args or [])
+    if env is not None:
+        overrides["environment.id"] = env
     if controller is not None:
         overrides["environment.controller"] = parse_value(controller)
     return overrides

@@ -56,9 +56,9 @@ def node(
     from zpala.runs.code_snapshot import load_snapshot_objects
 
     load_snapshot_objects()
-    settings = load_config(run_file, overrides)
-    from zpala.node.start import start_node
+    from zpala.node.start import settings_of_node, start_node
 
+    settings = settings_of_node(run_file, overrides, peers, resume)
     raise typer.Exit(start_node(settings, peers=peers, resume=resume))
 
 
@@ -205,7 +205,7 @@ def launch(
         preload_nodes()
     signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
     with progress("loading PyTorch"):
-        from zpala.cluster.launch import choose_nodes, launch_seeds, print_plan
+        from zpala.cluster.launch import choose_nodes, launch_seeds, print_plan, settings_of_launch
         from zpala.cluster.launch import launch as launch_nodes
         from zpala.cluster.plan import RemoteOptions
         from zpala.node.setup.run_choice import resumed_launch
@@ -229,6 +229,8 @@ def launch(
         gpus=gpus,
     )
     chosen = choose_nodes(nodes, machines, settings.run.directory if resume else None, earlier_nodes)
+    if not resume:
+        settings = settings_of_launch(settings, run_file, overrides, chosen, resume=resume, seeds=seed_list or ())
     if dry_run and not (isinstance(chosen, RemoteOptions) and chosen.jobs):
         print_plan(settings, nodes=chosen, resume=resume)
         return

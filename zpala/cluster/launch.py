@@ -13,7 +13,7 @@ import os
 import shlex
 import time
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
@@ -52,9 +52,10 @@ from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ConfigError, Error, ExitCode, RunDirectoryError
 from zpala.gossip.hosts import Host, parse_hosts
 from zpala.node.reporting.next_commands import zpala_executable
+from zpala.node.setup.earlier_defaults import Command, with_earlier_defaults
 from zpala.node.setup.ignored_settings import advice_on_algorithm
 from zpala.node.setup.plan_messages import PLAN_PREFIX
-from zpala.node.setup.run_choice import Invocation, choose_run, earlier_node_count, has_finished
+from zpala.node.setup.run_choice import Invocation, choose_run, earlier_node_count, has_finished, origin_of_launch
 from zpala.node.start import check_wandb
 from zpala.runs import code_snapshot
 from zpala.runs.code_trust import note_as_trusted
@@ -148,6 +149,27 @@ def _check_ray_options(machines: RemoteOptions) -> None:
         raise ConfigError(f"--cpus {machines.cpus}: give the number of CPUs for each node, an integer from 1.")
     if machines.gpus is not None and not 0 <= machines.gpus <= 1:
         raise ConfigError(f"--gpus {machines.gpus}: a node uses at most one GPU. Give 0, 1, or a share such as 0.25.")
+
+
+def settings_of_launch(
+    config: Config,
+    run_file: Path | None,
+    overrides: Mapping[str, object],
+    nodes: int | RemoteOptions | None,
+    *,
+    resume: bool | None,
+    seeds: Sequence[int] = (),
+) -> Config:
+    """Returns ``config``, which ``run_file`` and ``overrides`` gave, with the defaults of the run that it continues."""
+    if not isinstance(nodes, RemoteOptions):
+        launcher = LaunchMethod.LOCAL
+    elif nodes.jobs:
+        launcher = LaunchMethod.SLURM
+    else:
+        launcher = LaunchMethod.RAY if nodes.ray else LaunchMethod.SSH
+    count = (nodes.actors or None) if isinstance(nodes, RemoteOptions) else nodes
+    command = Command(run_file, overrides, launcher, origin_of_launch(launcher), count, seeds, resume is not False)
+    return with_earlier_defaults(config, command)
 
 
 def launch(

@@ -68,6 +68,8 @@ _FLAGS = {option.setting: option.flag for option in OPTIONS.values()}
 
 # The dict-valued settings. The user chooses their keys, and their option sets one entry at a time.
 TABLES = tuple(name for name, field in fields() if get_origin(field.annotation) is dict)
+# The settings whose code a trained agent needs. It loads no schedules and no callbacks.
+PLAYING_CODE = ("environment.id", "environment.wrappers", "environment.controller", "network.name", "algorithm.name")
 _STRING_SETTINGS = {name for name, field in fields() if field.annotation in (str, str | None, Path | None)}
 _CONSTANTS = {"true": True, "false": False, "none": None, "inf": math.inf, "nan": math.nan}
 

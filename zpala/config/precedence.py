@@ -25,9 +25,11 @@ from zpala.system.user_code.references import CodeReference
 
 if TYPE_CHECKING:
     from zpala.rl.learning.algorithm import Algorithm
+    from zpala.rl.learning.hyperparameters import AlgorithmSettings
 
 _log = logging.getLogger(__name__)
 
+_DEFAULT_ALGORITHM = "a2c"
 # A preset or run file tunes these settings for its algorithm. If the run uses another algorithm,
 # they are dropped, like the whole section [algorithm].
 _TUNED = (
@@ -44,10 +46,13 @@ _TUNED = (
 _ATARI_ONLY = ("environment.life_loss", "algorithm.clip_rewards", "algorithm.entropy_bonus_below")
 
 
-def load_config(run_file: Path | SettingsSource | None, overrides: Mapping[str, object]) -> Config:
+def load_config(
+    run_file: Path | SettingsSource | None, overrides: Mapping[str, object], *, is_stored: bool = False
+) -> Config:
     """Merges the settings from all sources into one validated ``Config``, or raises ConfigError.
 
-    ``overrides`` contains the settings of the command line, by dotted name such as "run.seed".
+    ``overrides`` contains the settings of the command line, by dotted name such as "run.seed". If ``run_file``
+    ``is_stored`` in a run, it is complete, so a setting that its preset has gained since then keeps its default.
     """
     sources = [command_line_source(overrides)]
     if run_file is not None:
@@ -61,6 +66,10 @@ def load_config(run_file: Path | SettingsSource | None, overrides: Mapping[str, 
     sources = _without_values_for_others(sources, label, algorithm)
     if with_preset:
         sources[-1] = _adapt_atari_preset(sources, algorithm)
+    if with_preset and is_stored:
+        # The values are explicit, so that the nodes don't take the preset's when they read config.toml.
+        defaults = field_defaults(algorithm.Settings)
+        sources[-1] = replace(sources[-1], values={key: defaults[key] for key in sources[-1].values})
     sources.append(SettingsSource(f"DEFAULTS of {label}", algorithm.DEFAULTS, {}))
 
     tree: dict[str, Any] = {"algorithm": {}}
@@ -83,6 +92,32 @@ def load_config(run_file: Path | SettingsSource | None, overrides: Mapping[str, 
         from zpala.system.user_code.imports import raised_at
 
         raise ConfigError(f"{label}: invalid settings: {type(error).__name__}: {error}{raised_at(error)}.") from error
+
+
+def field_defaults(algorithm: type[AlgorithmSettings]) -> dict[str, object]:
+    """Returns the value that each setting has without a preset, by dotted name."""
+    optional = {name: field for name, field in fields(algorithm) if not field.is_required()}
+    return {name: field.get_default(call_default_factory=True, validated_data={}) for name, field in optional.items()}
+
+
+def chosen_settings(config: Config) -> list[str]:
+    """Returns the names of the settings that differ from what the preset and the defaults give."""
+    from zpala.rl.algorithm_lookup import find_algorithm
+
+    algorithm = find_algorithm(config.algorithm.name)
+    defaults = {**field_defaults(algorithm.Settings), "algorithm.name": _DEFAULT_ALGORITHM, **algorithm.DEFAULTS}
+    if config.preset is not None:
+        defaults |= preset_source(config.preset, SettingsSource("", {}, {})).values
+    return names_that_differ(config.values(), defaults)
+
+
+def names_that_differ(settings: Mapping[str, object], defaults: Mapping[str, object]) -> list[str]:
+    """Returns the names of the ``settings`` that differ from their ``defaults``. A missing default is None."""
+    return [name for name, value in settings.items() if value != _as_list(defaults.get(name))]
+
+
+def _as_list(value: object) -> object:
+    return [_as_list(entry) for entry in value] if isinstance(value, tuple | list) else value
 
 
 def _is_plain_atari(sources: Sequence[SettingsSource]) -> bool:
@@ -125,7 +160,7 @@ def _choose_algorithm(sources: Sequence[SettingsSource]) -> tuple[str, type[Algo
 
     source = next(
         (source for source in sources if "algorithm.name" in source.values),
-        SettingsSource("", {"algorithm.name": "a2c"}, {}),
+        SettingsSource("", {"algorithm.name": _DEFAULT_ALGORITHM}, {}),
     )
     try:
         name = absolute_file(str(source.values["algorithm.name"]))

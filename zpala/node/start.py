@@ -3,8 +3,10 @@
 import importlib.util
 import os
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
+from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.node.setup.rendezvous_client import RunIsFinished, ThreadedRendezvousClient
@@ -20,6 +22,23 @@ from zpala.system.user_code.file_importer import SNAPSHOT_VARIABLE
 from zpala.transport import token as tokens
 from zpala.transport.peers_option import read_hosts, rendezvous_folder
 from zpala.transport.topology_files import load_topology
+
+
+def settings_of_node(
+    run_file: Path | None, overrides: Mapping[str, object], peers: Path | None, resume: ResumeMode
+) -> Config:
+    """Returns the settings of ``zpala node``, with the defaults of the run that it continues."""
+    if FOLLOWED_VARIABLE in os.environ:  # A launcher has written all settings into the run file.
+        return load_config(run_file, overrides, is_stored=True)
+    config = load_config(run_file, overrides)
+    from zpala.node.setup.earlier_defaults import Command, with_earlier_defaults  # It imports PyTorch.
+
+    command = Command(run_file, overrides, may_resume=resume is not ResumeMode.NEVER)
+    if peers is None:
+        return with_earlier_defaults(config, command)
+    if rendezvous := _rendezvous_of(config, peers, os.environ):
+        return with_earlier_defaults(config, command, rendezvous)
+    return with_earlier_defaults(config, replace(command, origin=read_hosts(peers)[1][0].name))
 
 
 def start_node(
@@ -38,8 +57,7 @@ def start_node(
     environ = dict(environ)
     os.environ.pop(tokens.VARIABLE, None)  # Simulators and wandb would inherit it.
     check_wandb(config)
-    learning = {name: value for name, value in config.values().items() if name[:5] != "node."}
-    run = None if peers is None else rendezvous_folder(peers, config.run.directory, digest(learning)[:6], environ)
+    run = None if peers is None else _rendezvous_of(config, peers, environ)
     if run is not None:
         with written_by_owner():
             return _run_with_rendezvous(config, run, resume, environ)
@@ -58,6 +76,11 @@ def start_node(
 
     # The path is absolute, because an environment may change the working directory.
     return run_node(config, InitialPeers(hosts, text, peers, peers.absolute(), token=token), resume)
+
+
+def _rendezvous_of(config: Config, peers: Path, environ: Mapping[str, str]) -> Path | None:
+    learning = {name: value for name, value in config.values().items() if name[:5] != "node."}
+    return rendezvous_folder(peers, config.run.directory, digest(learning)[:6], environ)
 
 
 def _run_under_torchrun(config: Config, resume: ResumeMode, environ: Mapping[str, str]) -> int:

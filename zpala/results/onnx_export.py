@@ -9,8 +9,9 @@ agent.
 import logging
 import math
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -167,7 +168,14 @@ class OnnxTestCase(NamedTuple):
 
 @torch.no_grad()
 @torch_threads(1)  # one observation at a time gains nothing from a second thread
-def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool = False) -> str:
+def export(
+    run: Path,
+    out: Path,
+    checkpoint: str | None = None,
+    *,
+    overrides: Mapping[str, object] = MappingProxyType({}),
+    trust: bool = False,
+) -> str:
     """Writes the policy of ``run`` to the ONNX file ``out``, and returns a description of its inputs and outputs."""
     try:
         import onnxruntime  # noqa: F401
@@ -176,7 +184,7 @@ def export(run: Path, out: Path, checkpoint: str | None = None, *, trust: bool =
         raise ConfigError(
             f"zpala export needs onnxruntime and onnxscript ({error}). Install it: pip install 'zpala[onnx]'."
         ) from None
-    agent = load_trained(run, checkpoint=checkpoint, trust=trust)
+    agent = load_trained(run, checkpoint=checkpoint, overrides=overrides, trust=trust)
     settings = agent.config.environment
     policy = Policy(agent, stochastic=False)
     algorithm = load_agent(agent.config, policy.spec, agent.parameters, torch.device("cpu"))

@@ -56,6 +56,7 @@ from zpala.config.score_metrics import RETURN, ScoreMetric, parse_measure
 from zpala.errors import RunDirectoryError
 from zpala.gossip.messages import FINISH_REASONS
 from zpala.runs.directory import FORMAT_VERSION, REPLAY_FILE, check_format
+from zpala.runs.migrations import is_retracted
 from zpala.runs.model_ranking import best_of
 from zpala.runs.retention import DEFAULT_LIMIT, NEWEST, retained
 from zpala.system.paths import file_digest, flush_to_disk
@@ -357,6 +358,7 @@ def best_checkpoint(nodes: Iterable[Path], measure: ScoreMetric | None = None, l
         path: score["outcomes"]
         for path, state in states.items()
         if state.evaluation_task == newest.evaluation_task and (score := evaluated_score(path))
+        if not is_retracted(path.parents[1], state.cluster_env_steps)
     }
     return best_of(evaluations, measure or parse_measure(newest.best_by))
 

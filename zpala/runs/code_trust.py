@@ -12,21 +12,23 @@ import os
 import shutil
 import sys
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from importlib.machinery import all_suffixes
 from pathlib import Path
 from typing import Any
 
-from zpala.config.cli_options import TABLES, table_of
+from zpala.config.cli_options import PLAYING_CODE, TABLES, table_of
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.config.settings_source import SettingsSource
 from zpala.config.toml_files import file_source
 from zpala.environments.adapters.instance_identity import EVALUATION_MAX
-from zpala.errors import RunDirectoryError
+from zpala.errors import ConfigError, RunDirectoryError
 from zpala.rl.models.settings import NETWORK_NAMES
+from zpala.runs.copied_project import in_this_project
 from zpala.runs.directory import check_run_format
-from zpala.runs.manifest import Manifest, digest, newest_manifest
+from zpala.runs.manifest import Manifest, digest, manifest_of_run
+from zpala.runs.migrations import upgraded_settings
 from zpala.system.paths import state_folder
 from zpala.system.user_code.file_importer import SHIPPED_VARIABLE, absolute_file, import_root, shipped_path
 from zpala.system.user_code.pickled_objects import add_pickles
@@ -72,6 +74,7 @@ def settings_for_playing(manifest: Manifest, place: Path, overrides: Mapping[str
     ``place`` names the run in messages. If ``environment.workers`` is "auto", worker processes are
     used only if training used them.
     """
+    _refuse_other_python(manifest, PLAYING_CODE, overrides, place)
     settings = _admitted(manifest.settings, manifest, overrides, place, trust, _PLAYING_SETTINGS)
     config = load_config(SettingsSource(f"the manifest of {place}", settings, {}), overrides)
     if config.environment.workers == "auto":
@@ -83,11 +86,14 @@ def settings_of_agent(manifest: Manifest, place: Path, overrides: Mapping[str, o
     """Returns the settings to run a trained model, but ignores any override of the user's hand-written controller.
 
     A residual policy keeps the controller that it was trained to correct. Any other policy gets no controller, so
-    a controller that was only a baseline is never loaded and needs no ``--trust``.
+    a controller that was only a baseline is never loaded and needs no ``--trust``. An override counts only in place of
+    a corrected controller that another Python has pickled.
     """
-    overrides = {name: value for name, value in overrides.items() if name != "environment.controller"}
+    overrides = dict(overrides)
     if not manifest.controller:
         overrides["environment.controller"] = None
+    elif not manifest.other_python("environment.controller"):
+        overrides.pop("environment.controller", None)
     return settings_for_playing(manifest, place, overrides, trust=trust)
 
 
@@ -109,12 +115,37 @@ def settings_for_resuming(run: Path, overrides: Mapping[str, object], *, trust: 
     """
     check_run_format(run)
     source = file_source(run / "config.toml")
-    # zpala launch --peers keeps a manifest in the run directory itself. Otherwise any node's manifest will do,
-    # because all nodes have the same code.
-    directories = [run, *sorted(run.glob("nodes/*"))]
-    manifest = next(filter(None, map(newest_manifest, directories)), None)
-    settings = _admitted(source.values, manifest, overrides, run, trust)
-    return load_config(SettingsSource(source.name, settings, source.places), overrides)
+    manifest = manifest_of_run(run)
+    stored = source.values
+    if manifest is not None:
+        # An earlier command may have replaced an object in config.toml, and ended before it wrote a manifest.
+        unchanged = [name for name, value in stored.items() if value == manifest.settings.get(name)]
+        _refuse_other_python(manifest, unchanged, overrides, run)
+        stored = upgraded_settings(stored, manifest, manifest.format_version)
+    settings = _admitted(stored, manifest, overrides, run, trust)
+    return load_config(SettingsSource(source.name, settings, source.places), overrides, is_stored=True)
+
+
+def may_run_code(name: str, value: object) -> bool:
+    """Returns whether the setting ``name`` needs the user's trust if it has ``value`` and comes from a stored run."""
+    return bool(_needing_trust({name: value}))
+
+
+def _refuse_other_python(manifest: Manifest, needed: Iterable[str], given: Mapping[str, object], place: Path) -> None:
+    """Raises ConfigError if another Python has pickled any of the ``needed`` settings, unless ``given`` replaces it."""
+    pickled = {name: python for name in needed if name not in given and (python := manifest.other_python(name))}
+    if pickled:
+        options = " ".join(_option_for(name, manifest.settings[name]) for name in pickled)
+        raise ConfigError(
+            f"{place}: {min(pickled.values())} has pickled {' and '.join(pickled)}, which this Python can't load. "
+            f"The model is intact. Name that code again: {options}. In Python, pass the objects themselves."
+        )
+
+
+def _option_for(setting: str, value: object) -> str:
+    if setting == "environment.id":
+        return "--env FILE.py:NAME"
+    return f"--set '{setting}=[FILE.py:NAME]'" if isinstance(value, list) else f"--set {setting}=FILE.py:NAME"
 
 
 def _admitted(
@@ -289,8 +320,12 @@ def _folder_checksum(folder: Path) -> str:
 
 
 def _with_recorded_code(settings: Mapping[str, Any], manifest: Manifest, place: Path, *, trust: bool) -> dict[str, Any]:
-    """Registers a run's pickled objects, and points the settings at the manifest's copies of missing source files."""
+    """Registers a run's pickled objects, and points the settings at the user's source files.
+
+    These are the files of a copied project, or else the originals, or else the copies in the manifest.
+    """
     add_pickles(manifest.pickles())
+    settings, manifest = in_this_project(settings, manifest, place)
     if all(os.path.exists(shipped_path(file.path)) for file in manifest.sources.values()):
         return dict(settings)
     if not trust and not all(map(_is_trusted, _source_checksums(manifest))):

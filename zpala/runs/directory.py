@@ -46,7 +46,9 @@ from zpala.errors import RunDirectoryError, list_names
 from zpala.system.paths import flush_to_disk
 from zpala.version import exact_version
 
-FORMAT_VERSION = 6  # run.json, manifests and checkpoints carry this number.
+FORMAT_VERSION = 7  # run.json, manifests and checkpoints carry this number.
+OLDEST_FORMAT = 5  # ``zpala.runs.migrations`` translates this format and all later ones.
+_LAST_READERS = {1: "cbb52dc5", 2: "cbb52dc5", 3: "897cc237", 4: "dbca81d0"}  # the last commit for each older format
 # run.json records only these environment variables, because others may hold secrets.
 RECORDED_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS", "SLURM_JOB_ID", "SLURM_PROCID")
 RUNS = Path("runs")
@@ -136,20 +138,24 @@ class NodeDirectory:
 
 def check_format(place: Path, format_version: int, written_by: object) -> None:
     """Raises RunDirectoryError unless this zpala reads the format of the files at ``place``."""
-    if format_version == FORMAT_VERSION:
+    if OLDEST_FORMAT <= format_version <= FORMAT_VERSION:
         return
-    if format_version < FORMAT_VERSION:
-        age, advice = "an older", "Use that version for it, or start a new run."
+    if format_version < OLDEST_FORMAT:
+        age = "an older"
+        advice = (
+            f"The commit {_LAST_READERS[max(format_version, 1)]} of zpala reads it: install that commit for this run."
+        )
     else:
-        age, advice = "a newer", "Update zpala."
+        age = "a newer"
+        advice = "Update zpala."
     raise RunDirectoryError(
         f"{place}: zpala {written_by} wrote this in {age} format ({format_version}), and the installed zpala "
-        f"reads only format {FORMAT_VERSION}. {advice}"
+        f"reads the formats {OLDEST_FORMAT} to {FORMAT_VERSION}. {advice}"
     )
 
 
 def check_run_format(run: Path) -> None:
-    """Raises RunDirectoryError if the run.json of ``run`` names a format that can't be read."""
+    """Raises RunDirectoryError if the run.json of a run or node names a format that can't be read."""
     with suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
         facts = json.loads((run / "run.json").read_bytes())
         check_format(run, facts["format_version"], facts["versions"]["zpala"])
@@ -324,7 +330,7 @@ def _earlier_processes(file: Path) -> list[dict[str, object]]:
     """Returns a summary of each earlier process of a resumed node, from its run.json, oldest first."""
     try:
         last = json.loads(file.read_text(encoding="utf-8"))
-        summary = {key: last.get(key) for key in ("started", "finished", "exit_code", "host", "commit")}
+        summary = {key: last.get(key) for key in ("started", "finished", "exit_code", "host", "commit", "directory")}
         return [*last.get("earlier", []), summary]
     except OSError, ValueError, AttributeError, TypeError:
         return []
@@ -339,7 +345,7 @@ def write_run_files(run: Path, *, config_toml: str, hosts_text: str, resume: boo
     write = write_atomically if resume else _write_once
     write(run / "config.toml", config_toml)
     write(run / "hosts.txt", hosts_text)
-    _write_once(run / "run.json", json.dumps(process_facts(), indent=2) + "\n")
+    _write_once(run / "run.json", json.dumps({"directory": str(run.resolve()), **process_facts()}, indent=2) + "\n")
     if run.parent.name == "runs":
         _point_latest(run)
 

@@ -20,14 +20,16 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel
 
+from zpala.config.precedence import chosen_settings, field_defaults, names_that_differ
 from zpala.config.toml_files import toml_document, toml_tables
 from zpala.environments.settings import SimulatorProfile
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.codec import shortened
 from zpala.runs.directory import FORMAT_VERSION, check_format, package_versions, write_atomically, writing
+from zpala.runs.migrations import upgraded_fields
 from zpala.system.user_code.file_importer import original_path, shipped_path, source_bytes
 from zpala.system.user_code.installed_packages import installed_versions
-from zpala.system.user_code.pickled_objects import pickle_of
+from zpala.system.user_code.pickled_objects import other_python_of, pickle_of
 from zpala.system.user_code.references import CodeReference, comparable_name
 from zpala.system.user_code.source_discovery import checksum, code_checksum, source_files
 
@@ -60,6 +62,11 @@ _STEPPING_SETTINGS = tuple(
     f"environment.{name}" for name in ("num_envs", "workers", "cores", "timeout_s", "action_memory", *_CONTROLLER)
 )
 
+# The first ``task_checksum`` had these settings. It has a later one only if that differs from its default.
+_FIRST_TASK_SETTINGS = tuple(
+    f"environment.{name}" for name in ("id", "args", "wrappers", "life_loss", "max_episode_steps", "crash_penalty")
+)
+
 _log = logging.getLogger(__name__)
 
 
@@ -89,11 +96,15 @@ class DataFile(BaseModel, frozen=True):
 class Manifest(BaseModel, frozen=True):
     """The settings, spaces, user code and package versions that a node trains with."""
 
-    format_version: int = FORMAT_VERSION
+    format_version: int = FORMAT_VERSION  # the format in which it was stored; ``parse_manifest`` translates the rest
+    first_format: int = FORMAT_VERSION  # the format in which the run began
     revision: int = 0  # its number in the node's directory, from 1, or 0 before it is written
     task: str  # the ``task_checksum``; stored transitions and returns stay valid while it is unchanged
     controller: str = ""  # the checksum of the hand-written controller that a residual policy corrects, or ""
     settings: dict[str, Any]  # by dotted name, including those that are None
+    # The settings that the user has chosen. The others were defaults or came from the preset, so a command that leaves
+    # them out continues the run, also after zpala has changed them.
+    chosen: list[str] = []
     samples_by_default: bool = False  # the meaning of ``run.eval_stochastic = "auto"``, chosen when the run began
     workers: int = 0  # the number of worker processes that the preflight check has chosen or found in the settings
     simulator: SimulatorProfile = SimulatorProfile()  # A resumed run is planned with the same measurements.
@@ -108,9 +119,7 @@ class Manifest(BaseModel, frozen=True):
 
         File paths lose their folders, so that the result is equal on all machines.
         """
-        settings = {
-            name: _comparable(value) for name, value in self.settings.items() if not name.startswith(_LOCAL_SETTINGS)
-        }
+        settings = {name: _comparable(value) for name, value in self.settings.items() if affects_learning(name)}
         return {**settings, **self.spaces, **self.checksums()}
 
     @property
@@ -125,7 +134,14 @@ class Manifest(BaseModel, frozen=True):
 
     def continuing(self, earlier: Manifest) -> Manifest:
         """Returns a copy that keeps the choices with which the run of the manifest ``earlier`` began."""
-        return self.model_copy(update={"samples_by_default": earlier.samples_by_default})
+        changed = earlier.differences(self).keys() & self.settings.keys()
+        return self.model_copy(
+            update={
+                "first_format": earlier.first_format,
+                "chosen": sorted({*earlier.chosen, *changed}),
+                "samples_by_default": earlier.samples_by_default,
+            }
+        )
 
     @property
     def evaluation_task(self) -> str:
@@ -134,7 +150,7 @@ class Manifest(BaseModel, frozen=True):
         Two evaluations are comparable if this checksum is equal.
         """
         args = {name: _comparable(value) for name, value in self.settings.items() if name.startswith("run.eval_args")}
-        if _SAMPLING in self.settings:
+        if self.samples_actions or self.first_format > 5:  # The stored checksums of format 5 lack this entry.
             args[_SAMPLING] = self.samples_actions
         return digest([self.task, self.controller, args])
 
@@ -168,17 +184,29 @@ class Manifest(BaseModel, frozen=True):
 
     def import_roots(self) -> list[Path]:
         """Returns the folders from which the user's files are imported."""
-        folders = []
-        for name, source in self.sources.items():
-            depth = len([part for part in PurePosixPath(name).parts if not part.isdecimal()])
-            folders.append(Path(*Path(source.path).parts[:-depth]))
-        return list(dict.fromkeys(folders))
+        return list(dict.fromkeys(map(self.import_root, self.sources)))
+
+    def import_root(self, name: str) -> Path:
+        """Returns the folder from which the source file ``name`` is imported."""
+        depth = len([part for part in PurePosixPath(name).parts if not part.isdecimal()])
+        return Path(*Path(self.sources[name].path).parts[:-depth])
 
     def pickles(self) -> dict[str, bytes]:
         return {name: b64decode(pickle) for name, pickle in self.objects.items()}
 
+    def other_python(self, setting: str) -> str:
+        """Returns the Python that pickled an object of ``setting`` if this one can't load it, or else ""."""
+        value = self.settings.get(setting)
+        names = [CodeReference.parse(str(entry)).name for entry in (value if isinstance(value, list) else [value])]
+        pickles = [b64decode(self.objects[name]) for name in names if name in self.objects]
+        return next(filter(None, map(other_python_of, pickles)), "")
+
     def to_toml(self) -> str:
         return toml_document(self.model_dump(), multiline_strings=True)
+
+
+def affects_learning(setting: str) -> bool:
+    return not setting.startswith(_LOCAL_SETTINGS)
 
 
 def make_manifest(config: Config, spec: EnvironmentSpec | None) -> Manifest:
@@ -192,6 +220,7 @@ def make_manifest(config: Config, spec: EnvironmentSpec | None) -> Manifest:
         controller=_controller_checksum(config) if config.environment.is_corrected else "",
         # Every launch generates new keys, which must not cause a new revision.
         settings={name: _at_origin(value) for name, value in config.values().items()} | {"node.key": None},
+        chosen=sorted(name for name in chosen_settings(config) if affects_learning(name)),
         samples_by_default=spec is not None and _plays_better_by_sampling(config, spec),
         workers=config.environment.worker_count,
         spaces={name: shortened(space) for name, space in (spec.spaces if spec else {}).items()},
@@ -223,12 +252,13 @@ def continuing_run(run: Path, manifest: Manifest) -> Manifest:
 
 
 def parse_manifest(text: str, place: Path) -> Manifest:
-    """Parses the TOML of a manifest, or raises a RunDirectoryError that names ``place``."""
+    """Parses the TOML of a manifest of any readable format, or raises a RunDirectoryError that names ``place``."""
     try:
         tables: Any = toml_tables(text)
         with suppress(LookupError, TypeError):  # ``model_validate`` reports missing or mistyped keys.
             check_format(place, tables["format_version"], tables["versions"]["zpala"])
-        return Manifest.model_validate(tables)
+        stored = Manifest.model_validate(tables)
+        return stored.model_copy(update=upgraded_fields(stored))
     except (ValueError, RecursionError) as error:
         reason = str(error).partition("\n")[0]
         raise RunDirectoryError(
@@ -247,10 +277,18 @@ def newest_manifest(node: Path) -> Manifest | None:
     return _read(files[-1]) if files else None
 
 
+def manifest_of_run(run: Path) -> Manifest | None:
+    """Returns the launcher's newest manifest in ``run``, or else any node's. May raise RunDirectoryError."""
+    return next(filter(None, map(newest_manifest, [run, *sorted(run.glob("nodes/*"))])), None)
+
+
 def add_revision(node: Path, manifest: Manifest) -> Manifest:
     """Saves ``manifest`` in a node's directory unless it equals the newest one. Returns it with its revision number."""
     newest = newest_manifest(node)
-    number = 0 if newest is None else newest.revision
+    number = 0
+    if newest is not None:
+        number = newest.revision
+        manifest = manifest.continuing(newest)
     renumbered = manifest.model_copy(update={"revision": number})
     # A new measurement alone is no revision.
     if (
@@ -306,9 +344,11 @@ def digest(value: object) -> str:
 
 def task_checksum(config: Config) -> str:
     """Returns a checksum of the training environment's code, and of the settings that affect its transitions."""
+    values = config.values()
+    names = {*_FIRST_TASK_SETTINGS, *names_that_differ(values, field_defaults(type(config.algorithm)))}
     settings = {
-        name: _comparable(value)
-        for name, value in config.values().items()
+        name: _comparable(values[name])
+        for name in names
         if name.startswith("environment.") and name not in _STEPPING_SETTINGS
     }
     files = source_files([config.environment.id, *config.environment.wrappers])

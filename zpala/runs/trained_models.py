@@ -29,7 +29,7 @@ from zpala.runs.checkpoints import (
     refers_to_best,
 )
 from zpala.runs.code_trust import settings_of_agent
-from zpala.runs.directory import directory_name, node_directories, read_facts
+from zpala.runs.directory import check_run_format, directory_name, node_directories, read_facts
 from zpala.runs.manifest import Manifest, describe_differences, parse_manifest
 from zpala.runs.process_status import read_process_facts
 from zpala.runs.rendezvous import facts_of, started_runs
@@ -90,6 +90,8 @@ def load_agents(
             raise ConfigError(f"--checkpoint {checkpoint}: RUN/{BEST} names another checkpoint. Give only one of them.")
         checkpoint = BEST
     runs = [_named_run(run) for run in runs]
+    for run in runs:
+        _check_format_around(run)
     folders = _select(runs, node, checkpoint)
     checkpoints, missing = _load(list(folders.values()))
     checkpoints, outvoted = _leave_out(checkpoints, [_describe_verdict(saved) for saved in checkpoints])
@@ -211,6 +213,16 @@ def wrapper_states_of(checkpoints: Sequence[Checkpoint]) -> list[WrapperState]:
 
 def _named_run(path: Path) -> Path:
     return named_folder(path.parent if refers_to_best(path) else path)
+
+
+def _check_format_around(folder: Path) -> None:
+    """Raises RunDirectoryError if ``folder``, a run, a node or a checkpoint, has a format that can't be read.
+
+    The checkpoints of the oldest formats have other files, so they would only look missing or damaged.
+    """
+    if not is_checkpoint(folder):
+        resolved = folder.resolve()
+        check_run_format(resolved.parents[1] if resolved.parent.name == "checkpoints" else folder)
 
 
 def _select(runs: Sequence[Path], node: str | None, checkpoint: str | None) -> dict[str, Path]:

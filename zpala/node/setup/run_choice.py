@@ -26,7 +26,7 @@ from zpala.config.toml_files import file_source
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.runs.absent_nodes import has_seen_end
-from zpala.runs.checkpoints import is_checkpoint, newest_state
+from zpala.runs.checkpoints import checkpoint_paths, is_checkpoint, newest_state
 from zpala.runs.code_trust import settings_for_resuming
 from zpala.runs.directory import (
     RUNS,
@@ -46,6 +46,8 @@ from zpala.runs.process_status import read_process_facts
 from zpala.runs.rendezvous import Rendezvous, facts_of
 from zpala.system.paths import user_path
 from zpala.transport.peers_option import read_hosts
+
+_OWN_VERSIONS = ("zpala", "python")
 
 _log = logging.getLogger(__name__)
 
@@ -80,8 +82,7 @@ class Invocation:
         """The machine label in the run directory's name: hosts.txt's first node, the launcher's machine, or "slurm"."""
         if self.node is not None:
             return self.hosts[0].name
-        # A cluster has several login machines.
-        return "slurm" if self.is_on_slurm else platform.node().partition(".")[0]
+        return origin_of_launch(self.facts.launcher)
 
     def own_directories(self, run: Path) -> list[Path]:
         """Returns the existing directories in ``run`` of the nodes that this command runs."""
@@ -101,6 +102,12 @@ class Invocation:
                 f"To continue it anyway, use zpala launch {quoted} --resume, or zpala.train({str(run)!r}, resume=True)"
             )
         return f"To continue it anyway, add --run-dir {quoted} --resume auto"
+
+
+def origin_of_launch(launcher: LaunchMethod) -> str:
+    """Returns the machine label in the names of the runs that ``zpala launch`` starts here."""
+    # A cluster has several login machines.
+    return "slurm" if launcher is LaunchMethod.SLURM else platform.node().partition(".")[0]
 
 
 def choose_run(command: Invocation, resume: ResumeMode) -> Path:
@@ -196,8 +203,7 @@ def earlier_manifest(config: Config, resume: ResumeMode) -> Manifest | None:
     if config.run.directory:
         runs = [config.run.directory]
     else:
-        numbered = sorted(RUNS.glob(f"{_stem(config, '')}__*/"), reverse=True)
-        runs = [run for run in numbered if not has_finished(run)]
+        runs = [run for run in numbered_runs_of(config, "") if not has_finished(run)]
     for node in (node for run in runs for node in _node_directories(run)):
         with suppress(RunDirectoryError):  # The node that owns the manifest reports the error.
             manifest = newest_manifest(node)
@@ -214,9 +220,17 @@ def earlier_node_count(command: Invocation) -> int | None:
         directories = command.own_directories(run)
         if facts.launcher is not command.facts.launcher or not directories:
             continue
-        if named or (_differences(command, directories[0]) == {} and not _obstacle(command, run)):
-            return facts.nodes or None
+        with suppress(RunDirectoryError):  # ``choose_run`` reports it.
+            if named or (_differences(command, directories[0]) == {} and not _obstacle(command, run)):
+                return facts.nodes or None
     return None
+
+
+def numbered_runs_of(config: Config, origin: str) -> list[Path]:
+    """Returns the runs in ./runs whose names fit ``config``, the highest number first. The ``origin`` "" fits all."""
+    if origin:
+        return _numbered_runs(_stem(config, origin))
+    return sorted(RUNS.glob(f"{_stem(config, '')}__*/"), reverse=True)
 
 
 def known_nodes(config: Config, hosts: HostList) -> list[str]:
@@ -227,7 +241,7 @@ def known_nodes(config: Config, hosts: HostList) -> list[str]:
     if config.run.directory:
         runs = [config.run.directory]
     else:
-        runs = _numbered_runs(_stem(config, hosts[0].name))[:1]
+        runs = numbered_runs_of(config, hosts[0].name)[:1]
     return [host.name for host in hosts for run in runs if node_path(run, host.name).exists()]
 
 
@@ -236,7 +250,7 @@ def _check_named(command: Invocation, run: Path) -> None:
     directory = command.own_directories(run)[0]
     differences = _differences(command, directory)
     if differences is None:
-        obstacle = f"has no readable manifest in {directory}"
+        obstacle = f"has no manifest in {directory}"
     elif not _has_same_nodes(command, run):
         obstacle = "has other nodes"
     elif differences:
@@ -251,15 +265,24 @@ def _check_named(command: Invocation, run: Path) -> None:
 
 def _unfinished_run(command: Invocation, runs: list[Path]) -> Path | None:
     """Returns the newest of ``runs`` with the same settings, code and nodes, if it can continue."""
+    versions = command.manifest.versions
+    is_upgrade = True  # whether other versions have written all runs so far
     for run in runs:
         directories = command.own_directories(run)
         if not directories and _has_same_addresses(command, run):  # This node joins late.
             directories = _node_directories(run)
         if not directories:
             continue
-        differences = _differences(command, directories[0])
-        if differences is None:
+        try:
+            manifest = _stored_manifest(directories[0])
+        except RunDirectoryError as error:
+            if not has_finished(run):
+                _log.warning("%s is not continued, because it can't be read: %s", run, error)
             continue
+        if manifest is None:
+            continue
+        is_upgrade &= any(manifest.versions.get(name) != versions.get(name) for name in _OWN_VERSIONS)
+        differences = manifest.differences(command.manifest)
         changes = list(differences)
         if not _has_same_nodes(command, run):
             changes.append("the list of nodes")
@@ -269,7 +292,8 @@ def _unfinished_run(command: Invocation, runs: list[Path]) -> Path | None:
                 _log.info("%s %s, so this is a new run. %s", run, obstacle, command.advice(run))
             return None if obstacle else run
         has_same_settings = differences.keys().isdisjoint(command.manifest.settings | command.manifest.spaces)
-        if run == runs[0] and has_same_settings and not has_finished(run):
+        # After an upgrade, even the same command may have other settings, such as the names of pickled functions.
+        if (is_upgrade or (run == runs[0] and has_same_settings)) and not has_finished(run):
             _log.warning(
                 "%s is not continued, because %s has changed. %s", run, " and ".join(changes), command.advice(run)
             )
@@ -297,8 +321,7 @@ def _awaits_node(command: Invocation, run: Path) -> bool:
     """Returns whether other nodes are starting or running ``run``, and the node of ``command`` has yet to join it."""
     if command.node is None or command.own_directories(run) or has_finished(run):
         return False
-    others = _node_directories(run)
-    return not others or any(map(_may_be_running, others))
+    return not _node_directories(run) or is_running(run)
 
 
 def _obstacle(command: Invocation, run: Path) -> str:
@@ -328,6 +351,10 @@ def has_finished(run: Path) -> bool:
     return has_seen_end(_node_directories(run))
 
 
+def is_running(run: Path) -> bool:
+    return any(map(_may_be_running, _node_directories(run)))
+
+
 def _may_be_running(node: Path) -> bool:
     """Returns whether the node with the directory ``node`` may still be running.
 
@@ -341,14 +368,18 @@ def _may_be_running(node: Path) -> bool:
 
 
 def _differences(command: Invocation, node: Path) -> Differences | None:
-    """Returns the differences between ``command`` and the manifest in ``node``, or None if that is unreadable."""
-    try:
-        manifest = newest_manifest(node)
-    except RunDirectoryError:
-        return None
-    if manifest is None:
-        return None
-    return manifest.differences(command.manifest)
+    """Returns the differences between ``command`` and ``_stored_manifest(node)``, if there is one."""
+    manifest = _stored_manifest(node)
+    return None if manifest is None else manifest.differences(command.manifest)
+
+
+def _stored_manifest(node: Path) -> Manifest | None:
+    """Returns the manifest in ``node``, or None if the node has never trained. Raises RunDirectoryError."""
+    check_run_format(node)
+    manifest = newest_manifest(node)
+    if manifest is None and checkpoint_paths(node / "checkpoints"):
+        raise RunDirectoryError(f"{node}: the manifest of the run is missing. Copy the run again.")
+    return manifest
 
 
 def _has_same_nodes(command: Invocation, run: Path) -> bool:

@@ -20,8 +20,10 @@ from zpala.node.state.training_state import LoadScope, SavedState
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.networks import Network
 from zpala.rl.models.normalizer import STATISTICS, BackgroundSubtraction
+from zpala.rl.models.trunks import PlainCNN, ResidualBlock
 from zpala.runs.checkpoints import Checkpoint, load_checkpoint, refers_to_best
 from zpala.runs.manifest import Manifest, check_observation_parts, warn_of_changes
+from zpala.runs.migrations import upgraded_description
 from zpala.runs.trained_models import load_with_warnings, manifest_of, mean_parameters, wrapper_states_of
 
 
@@ -82,7 +84,9 @@ class InitialWeights:
         It raises ConfigError if one of them doesn't fit the network.
         """
         new_shapes = {name: tuple(parameter.shape) for name, parameter in network.named_parameters()}
-        old_shapes = {name: array.shape for name, array in self.parameters.items()}
+        blocks = self._lacking_blocks(network)
+        trained = {**blocks, **{name: torch.from_numpy(array) for name, array in self.parameters.items()}}
+        old_shapes = {name: tuple(tensor.shape) for name, tensor in trained.items()}
         names = sorted({*new_shapes, *old_shapes})
         try:
             wanted = matching(names, parts) if parts else names
@@ -94,7 +98,7 @@ class InitialWeights:
             for name in wanted
             if name not in fitting
         ]
-        if mismatches or not (parts or self.network in ("", network.describe())):
+        if mismatches or not (parts or blocks or self.network in ("", network.describe())):
             layers = sorted({name.rpartition(".")[0] or name for name in wanted})
             if usable := [layer for layer in layers if fitting >= {*matching(names, [layer])}]:
                 advice = f"Take only the parts that fit: --set run.init_parts={','.join(usable)}"
@@ -106,11 +110,25 @@ class InitialWeights:
                 f"run.init_from: the network of {self.source} ({earlier}) doesn't fit that of this "
                 f"run ({network.describe()}){details}. {advice}"
             )
-        parameters = {name: torch.from_numpy(self.parameters[name]) for name in wanted}
+        parameters = {name: trained[name] for name in wanted}
         # Nodes without these weights have version 0, so they load the weights from this node.
         return SavedState(
             LoadScope.RUN_FILES, parameters, entries={WRAPPERS: self.wrapper_states, "run": {"version": 1}}
         )
+
+    def _lacking_blocks(self, network: Network) -> dict[str, torch.Tensor]:
+        """Returns parameters with which the residual blocks of a small_cnn add zero, if the model is a plain_cnn.
+
+        The first convolution keeps its initial weights, because a block of only zeros has no gradient.
+        """
+        if PlainCNN.name not in self.network:
+            return {}
+        return {
+            name: torch.zeros_like(parameter) if ".convolution2." in name else parameter.detach().clone()
+            for prefix, block in network.named_modules()
+            if isinstance(block, ResidualBlock)
+            for name, parameter in block.named_parameters(prefix)
+        }
 
     def without_other_background(self, source: SavedState, network: Network, env_id: str) -> SavedState:
         """Drops from ``source`` the background image that the input normaliser has learned on another Atari game.
@@ -142,9 +160,8 @@ def weights(run: Path) -> InitialWeights:
         checkpoints = load_with_warnings(run)
     except Error as error:
         raise ConfigError(f"run.init_from: {error}") from None
-    network = str(checkpoints[0].state.get("network", ""))
     furthest = max(checkpoints, key=lambda checkpoint: checkpoint.summary.cluster_env_steps)
+    manifest = manifest_of(furthest)
+    network = upgraded_description(str(furthest.state.get("network", "")), manifest)
     parameters = mean_parameters(checkpoints)
-    return InitialWeights(
-        run, network, parameters, wrapper_states_of(checkpoints), manifest_of(furthest), furthest.path
-    )
+    return InitialWeights(run, network, parameters, wrapper_states_of(checkpoints), manifest, furthest.path)

@@ -51,7 +51,7 @@ def check_resumable(checkpoint: Checkpoint, manifest: Manifest, network: Network
     for name in ("algorithm.name", "algorithm.optimizer"):
         before = file_label(trained.settings[name])
         now = file_label(manifest.settings[name])
-        if before != now:
+        if before != now and not trained.other_python(name):  # The user must name that class anew.
             raise ConfigError(
                 f"{checkpoint.path}: {name} can't change when resuming: it was {before!r} and is now {now!r}."
             )

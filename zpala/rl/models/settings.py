@@ -10,7 +10,7 @@ from zpala.system.user_code.file_importer import absolute_file
 from zpala.system.user_code.references import CodeReference
 
 # The names of the built-in networks, which ``trunks.py`` defines.
-NETWORK_NAMES = ("auto", "mlp", "nature_cnn", "nips_cnn", "small_cnn", "impala_resnet")
+NETWORK_NAMES = ("auto", "mlp", "nature_cnn", "nips_cnn", "small_cnn", "plain_cnn", "impala_resnet")
 
 
 def _split_names(value: Any) -> Any:
@@ -31,7 +31,7 @@ class NetworkConfig(Section):
     name: str = Field(
         "auto",
         description="auto (nature_cnn for images, mlp for vectors), mlp, nature_cnn, nips_cnn, "
-        "small_cnn, impala_resnet, or your own: path/to/mine.py:Class or module:Class.",
+        "small_cnn, plain_cnn, impala_resnet, or your own: path/to/mine.py:Class or module:Class.",
     )
     args: dict[str, Any] = Field(
         default_factory=dict, description="Arguments of your own network; --network-arg key=value sets one."

@@ -203,7 +203,7 @@ class SmallCNN(ConvTrunk):
 
     name = "small_cnn"
     CONVOLUTIONS = ((16, 8, 4), (32, 4, 2), (32, 3, 2))
-    BLOCK_AFTER = CONVOLUTIONS[1]
+    BLOCK_AFTER: ClassVar[tuple[int, int, int] | None] = CONVOLUTIONS[1]
     UNITS = 256
     VALUE_GAIN = 0.025  # Normalised features are large, and large initial values would swamp the first rewards.
     SIDE_MIN = 36
@@ -229,6 +229,13 @@ class SmallCNN(ConvTrunk):
 
     def forward(self, observation: Tensor) -> Tensor:
         return functional.relu(functional.layer_norm(self.hidden(self._convolved(observation)), (self.size,)))
+
+
+class PlainCNN(SmallCNN):
+    """``SmallCNN`` without its residual block."""
+
+    name = "plain_cnn"
+    BLOCK_AFTER = None
 
 
 class ResNetStage(nn.Module):
@@ -314,6 +321,7 @@ IMAGE_TRUNKS: Mapping[str, type[ConvTrunk | ImpalaResNet]] = {
     "nature_cnn": NatureCNN,
     "nips_cnn": NipsCNN,
     "small_cnn": SmallCNN,
+    "plain_cnn": PlainCNN,
     "impala_resnet": ImpalaResNet,
 }
 

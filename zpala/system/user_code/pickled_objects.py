@@ -119,6 +119,27 @@ def header_of(name: str) -> PickleHeader:
     return _header(pickled)
 
 
+def other_python_of(pickled: bytes) -> str:
+    """Returns the Python that wrote ``pickled`` if this one can't load it, such as "cpython 3.12", or else ""."""
+    try:
+        python = _header(pickled).python
+    except ValueError, TypeError:  # ``header_of`` reports the damage.
+        return ""
+    return "" if python == _PYTHON else python
+
+
+def with_other_folders(name: str, folders: Mapping[str, str]) -> str:
+    """Returns the name of a copy of the pickled object ``name`` that imports from other folders, old path to new."""
+    header = header_of(name)
+    if folders.keys().isdisjoint(header.folders):
+        return name
+    header = dataclasses.replace(header, folders=[folders.get(folder, folder) for folder in header.folders])
+    pickled = _with_header(header, _pickles[name].partition(b"\n")[2])
+    names = _names_in(pickled)
+    add_pickles(dict.fromkeys(names, pickled))
+    return names[_names_in(_pickles[name]).index(name)]
+
+
 def stored_object(name: str) -> Any:
     """Returns the user's pickled object ``name``, such as a lambda. It is unpickled on first use."""
     python = header_of(name).python
@@ -248,6 +269,10 @@ def _pickle(values: Mapping[str, Any]) -> bytes:
     searched = dict.fromkeys(os.path.abspath(folder) for folder in [*sys.path, os.curdir])
     folders = [folder for folder in searched if belongs_to_user(Path(folder)) and os.path.isdir(folder)]
     header = PickleHeader(_PYTHON, stems, sorted(pickler.modules), folders)
+    return _with_header(header, body)
+
+
+def _with_header(header: PickleHeader, body: bytes) -> bytes:
     return json.dumps(dataclasses.asdict(header)).encode() + b"\n" + body
 
 

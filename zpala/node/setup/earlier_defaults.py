@@ -1,0 +1,117 @@
+"""Lets a repeated command continue a run that began with other defaults, as after an upgrade of zpala.
+
+The command leaves most settings to the preset and the defaults. If they have changed, it takes the run's values
+instead. It doesn't if the user has chosen such a value, because then the run belongs to another command.
+"""
+
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from zpala.config.cli_options import table_of
+from zpala.config.precedence import field_defaults, load_config, names_that_differ
+from zpala.config.sections import Config
+from zpala.config.toml_files import file_source
+from zpala.errors import Error, RunDirectoryError
+from zpala.node.setup.run_choice import has_finished, is_running, numbered_runs_of
+from zpala.runs.code_trust import may_run_code
+from zpala.runs.directory import LaunchMethod, read_facts
+from zpala.runs.manifest import Manifest, affects_learning, make_manifest, manifest_of_run
+from zpala.runs.migrations import upgraded_settings
+from zpala.runs.trained_models import load_agents, manifest_of
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """The settings of a command as the user gave them, and the facts that select the runs that it may continue."""
+
+    run_file: Path | None
+    overrides: Mapping[str, object]
+    launcher: LaunchMethod = LaunchMethod.MANUAL
+    origin: str = ""  # see ``Invocation.origin``; "" matches all
+    nodes: int | None = None  # the number of nodes, if the run must have it
+    seeds: Sequence[int] = ()
+    may_resume: bool = True
+
+
+def with_earlier_defaults(config: Config, command: Command, rendezvous: Path | None = None) -> Config:
+    """Returns the settings ``config`` of ``command``, with the defaults of the run that it continues, if any.
+
+    That run is an unfinished one, the named one, or that of ``run.init_state``. ``rendezvous`` is the run directory
+    of ``--peers dir:``.
+    """
+    for run, manifest, is_named in _candidates(config, command, rendezvous) if command.may_resume else ():
+        kept = _changed_defaults(config, command, manifest)
+        if is_named or _is_same_run(config, kept, manifest):
+            # Otherwise a command that can't continue the run after all would start a new one with its defaults.
+            directory = {} if is_named or command.seeds else {"run.directory": str(run)}
+            return _keeping(config, command, run, kept, directory)
+    if config.run.init_state and (run := config.run.init_from) is not None:
+        with suppress(Error):  # The node reports it.
+            manifest = manifest_of(*load_agents([run])[0])
+            return _keeping(config, command, run, _changed_defaults(config, command, manifest), {})
+    return config
+
+
+def _candidates(config: Config, command: Command, rendezvous: Path | None) -> Iterator[tuple[Path, Manifest, bool]]:
+    """Yields the runs that ``command`` may continue, each with its manifest and whether the user has named it."""
+    for seed in command.seeds or [config.run.seed]:
+        named = rendezvous or config.run.directory
+        if named is not None:
+            runs = [named / f"seed-{seed}" if command.seeds else named]
+        else:
+            numbered = numbered_runs_of(config.with_run(seed=seed), command.origin)
+            runs = [run for run in numbered if _is_waiting_for(command, run)]
+        for run in runs:
+            with suppress(RunDirectoryError):  # ``choose_run`` reports it.
+                if manifest := manifest_of_run(run):
+                    yield run, manifest, named is not None
+
+
+def _is_waiting_for(command: Command, run: Path) -> bool:
+    facts = read_facts(run)
+    if facts.launcher is not command.launcher or has_finished(run):
+        return False
+    if command.launcher is LaunchMethod.LOCAL and is_running(run):
+        return False
+    return command.nodes in (None, facts.nodes)
+
+
+def _changed_defaults(config: Config, command: Command, run: Manifest) -> dict[str, object]:
+    """Returns the values that ``command`` meant when ``run`` began, for the settings that have others in ``config``."""
+    names = [*command.overrides, *(file_source(command.run_file).values if command.run_file else ())]
+    given = {table_of(name) or name for name in names}
+    now = config.values()
+    stored = field_defaults(type(config.algorithm)) | run.settings  # The run may be older than a setting.
+    left_out = (now.keys() & stored.keys()) - given - set(run.chosen)
+    meant = upgraded_settings(now | {name: stored[name] for name in left_out}, run, run.first_format)
+    # A run in ./runs may be a stranger's, so it must not add code to the command.
+    return {
+        name: meant[name]
+        for name in names_that_differ(now, meant)
+        if affects_learning(name) and not may_run_code(name, meant[name])
+    }
+
+
+def _is_same_run(config: Config, kept: Mapping[str, object], run: Manifest) -> bool:
+    """Returns whether ``run`` has the settings ``config`` with the defaults ``kept``, and the same source files."""
+    now = make_manifest(config, None)
+    settings = {**now.settings, **kept, "run.seed": run.settings.get("run.seed")}  # The run's name has its seed.
+    # Only the preflight check finds all files, so the others count as equal.
+    sources = {name: now.sources.get(name, file) for name, file in run.sources.items()}
+    return not run.differences(run.model_copy(update={"settings": settings, "sources": sources}))
+
+
+def _keeping(
+    config: Config, command: Command, run: Path, kept: Mapping[str, object], directory: Mapping[str, object]
+) -> Config:
+    if not kept:
+        return config
+    now = config.values()
+    values = ", ".join(f"{name} = {value!r} (now {now[name]!r})" for name, value in kept.items())
+    _log.warning("%s began with other defaults, which this command keeps: %s", run, values)
+    return load_config(command.run_file, {**command.overrides, **kept, **directory})
