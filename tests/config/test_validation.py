@@ -7,6 +7,7 @@ import pytest
 
 from tests.config.helpers import error_of, write
 from zpala.config.cli_options import parse_assignment
+from zpala.config.precedence import load_config
 from zpala.config.sb3_cleanrl_names import COUNTERPARTS
 from zpala.config.validation import hint_for_option
 
@@ -114,3 +115,25 @@ def test_a_name_of_another_library_gets_only_the_setting_with_its_meaning(
 def test_every_counterpart_of_such_a_name_exists() -> None:
     for name, counterpart in COUNTERPARTS.items():
         assert counterpart.setting in hint_for_option(name), name
+
+
+@pytest.mark.parametrize("budget", [2.5e6, "2.5e6", "2.5M", "2500k", "0.0025B"])
+def test_a_number_of_steps_may_have_an_exponent_or_a_suffix(budget):
+    names = ("run.total_env_steps", "run.eval_every", "algorithm.capacity")
+    values = load_config(None, {"algorithm.name": "dqn", "node.name": "2M", **dict.fromkeys(names, budget)}).values()
+    assert [repr(values[name]) for name in (*names, "node.name")] == ["2500000", "2500000", "2500000", "'2M'"]
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "words"),
+    [
+        ("run.total_env_steps", "1.2345k", "a valid integer"),
+        ("run.total_env_steps", "5m", "a valid integer"),
+        ("run.total_env_steps", 1e30, "less than 2^63"),
+        ("environment.num_envs", "1M", "less than or equal to 65536"),
+        ("node.max_memory_mb", "2G", "a valid integer"),
+        ("gossip.dead_s", "5M", "a valid number"),
+    ],
+)
+def test_a_count_is_never_guessed(name, value, words):
+    assert words in error_of(overrides={name: value})

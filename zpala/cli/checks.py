@@ -9,6 +9,7 @@ from zpala.cli.parameters import Json, RunFile
 from zpala.config.precedence import load_config
 from zpala.config.toml_files import preset_names
 from zpala.errors import ExitCode
+from zpala.settings_base import as_integer
 from zpala.system.stdio import print_result
 
 
@@ -24,6 +25,13 @@ def bench(run_file: RunFile = None, as_json: Json = False, *, overrides: dict[st
     raise typer.Exit(measure(settings, as_json=as_json))
 
 
+def _step_count(text: str) -> int:
+    steps = int(text) if str(text).isdecimal() else as_integer(text)
+    if steps is None or steps < 10:
+        raise typer.BadParameter(f"{text} is no integer of at least 10, such as 4000, 1e5 or 100k.")
+    return steps
+
+
 @with_settings("env_args", "wrappers")
 def env_check(
     name: Annotated[
@@ -33,7 +41,7 @@ def env_check(
         int, typer.Option(metavar="N", min=1, max=65_536, help="Number of environments that step together.")
     ] = 8,
     steps: Annotated[
-        int, typer.Option(metavar="N", min=10, help="Number of random steps, over all environments.")
+        int, typer.Option(metavar="N", parser=_step_count, help="Number of random steps, over all environments.")
     ] = 4_000,
     episode: Annotated[bool, typer.Option("--episode", help="Play a whole episode, or at most 100,000 steps.")] = False,
     as_json: Json = False,
