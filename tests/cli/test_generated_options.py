@@ -1,5 +1,6 @@
 """Options become settings."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -53,3 +54,25 @@ def test_an_unknown_option_is_shown_its_setting(run: Run, option: str, setting: 
     status, _, error = run("config", "show", option, "4")
     assert status == 2
     assert setting in error
+
+
+def test_a_second_environment_is_refused(run):
+    status, _, error = run("config", "show", "--env", "CartPole-v1", "--env=Acrobot-v1")
+    assert status == 2
+    assert "--env takes one value, but has CartPole-v1" in error
+    assert run("config", "show", "--env", "CartPole-v1", "--env", "CartPole-v1")[::2] == (0, "")
+
+
+@pytest.mark.parametrize(
+    ("options", "name"),
+    [
+        ("--seed 1 --seed 2", "--seed"),
+        ("--seed 1 --set run.seed=2", "run.seed"),
+        ("--set run.seed=1 --set run.seed=2", "run.seed"),
+        ("--env-arg size=1 --env-arg size=2", "environment.args.size"),
+    ],
+)
+def test_an_overridden_value_is_reported(run, options, name):
+    status, _, error = run("config", "show", *options.split())
+    assert status == 0
+    assert re.fullmatch(rf"zpala: {name} is given more than once, as 1\W.*2\. Using 2\.\n", error)

@@ -1,17 +1,22 @@
 """Turns a failed or unknown command into a message and an exit status."""
 
+import copy
 import errno
 import os
 import traceback
+from collections.abc import Sequence
 from difflib import get_close_matches
 from typing import Any
 
 import typer
-from typer.core import TyperCommand, TyperGroup
+from typer.core import TyperCommand, TyperGroup, TyperOption
 
 from zpala.config.validation import hint_for_option
-from zpala.errors import Error, ExitCode
+from zpala.errors import Error, ExitCode, list_names
 from zpala.system.stdio import print_error, separate_output
+
+# A user who repeats one of these options expects that all values count. Other options are often overridden on purpose.
+_NEVER_OVERRIDDEN = ("--env", "--peers", "--seeds", "--setup", "--init-from", "--metric")
 
 
 class CommandListingGroup(TyperGroup):
@@ -52,7 +57,30 @@ class ErrorReportingCommand(TyperCommand):
                     continue
                 if hint := hint_for_option(option.removeprefix("--").replace("-", "_")):
                     ctx.fail(f"No such option: {option}. {hint} Any setting can be given as --set section.field=value")
+        if not ctx.resilient_parsing:
+            self._check_repeated_options(ctx, args)
         return super().parse_args(ctx, args)
+
+    def _check_repeated_options(self, ctx: Any, args: list[str]) -> None:
+        """Refuses or reports an option that has several values, of which typer would keep only the last."""
+        parser = self.make_parser(ctx)
+        single: list[Any] = [
+            copy.copy(option)
+            for option in self.params
+            if isinstance(option, TyperOption) and not (option.multiple or option.is_flag)
+        ]
+        for option in single:
+            option.multiple = True
+            option.add_to_parser(parser, ctx)
+        given = parser.parse_args(list(args))[0]
+        for option in single:
+            values = given.get(option.name, [])
+            if len(set(values)) < 2:
+                continue
+            flag = option.opts[0]
+            if flag in _NEVER_OVERRIDDEN:
+                ctx.fail(f"{flag} takes one value, but has {list_names(values)}. Give it once.")
+            report_overridden(flag, values)
 
     def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]
         from zpala.system.process_count import initial_process_count
@@ -76,6 +104,11 @@ class ErrorReportingCommand(TyperCommand):
             text, status = _explain(error)
             print_error(text)
         raise typer.Exit(int(status))
+
+
+def report_overridden(name: str, values: Sequence[object]) -> None:
+    """Tells the user that the command line has several ``values`` for the option or setting ``name``."""
+    print_error(f"zpala: {name} is given more than once, as {list_names(list(map(str, values)))}. Using {values[-1]}.")
 
 
 def _explain(error: BaseException) -> tuple[str, ExitCode]:

@@ -2,11 +2,12 @@
 
 import functools
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Annotated, Any, get_origin
 
 import typer
 
+from zpala.cli.error_handling import report_overridden
 from zpala.config.cli_options import OPTIONS, TABLES, Option, parse_argument, parse_assignment, parse_option
 from zpala.config.sections import fields
 
@@ -37,9 +38,9 @@ def with_settings(*keywords: str) -> Callable[[Callable[..., None]], Callable[..
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(command)
         def wrapper(assignments: list[str] | None, **values: Any) -> None:
-            overrides = _overrides({keyword: values.pop(keyword) for keyword in annotations})
-            overrides.update(map(parse_assignment, assignments or ()))
-            command(**values, overrides=overrides)
+            given = [*_settings({keyword: values.pop(keyword) for keyword in annotations})]
+            given += map(parse_assignment, assignments or ())
+            command(**values, overrides=_overrides(given))
 
         # Typer derives the options of a command from its signature.
         declared = inspect.signature(command, eval_str=True).parameters.values()
@@ -68,15 +69,23 @@ def _annotation(option: Option) -> Any:
     return Annotated[value_type, declaration]
 
 
-def _overrides(given: Mapping[str, Any]) -> dict[str, object]:
-    """Converts the parsed command-line options to a dict by dotted setting name. Omitted options are left out."""
-    overrides: dict[str, object] = {}
-    for keyword, value in given.items():
+def _settings(options: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
+    """Yields the dotted name and the value of each setting that the parsed command-line ``options`` give."""
+    for keyword, value in options.items():
         setting = OPTIONS[keyword].setting
         if isinstance(value, str):
-            overrides[setting] = parse_option(setting, value)
+            yield setting, parse_option(setting, value)
         elif setting in TABLES:
-            overrides.update(parse_argument(setting, entry) for entry in value or ())
+            yield from (parse_argument(setting, entry) for entry in value or ())
         elif value:
-            overrides[setting] = value
+            yield setting, value
+
+
+def _overrides(given: Iterable[tuple[str, object]]) -> dict[str, object]:
+    """Returns the last value of each setting, and reports the others."""
+    overrides: dict[str, object] = {}
+    for setting, value in given:
+        if setting in overrides and repr(overrides[setting]) != repr(value):
+            report_overridden(setting, [overrides[setting], value])
+        overrides[setting] = value
     return overrides
