@@ -118,3 +118,10 @@ def test_an_environment_that_a_node_can_register_itself_keeps_its_name(tmp_path)
         load(f"{tmp_path}/self_registering.py:make")
         for name in ("CartPole-v1", "ALE/Pong-v5", f"{tmp_path}/self_registering.py:make"):
             assert as_settings({"environment.id": name}) == {"environment.id": name}
+
+
+def test_a_list_that_contains_itself_is_refused():
+    grid: list[object] = []
+    grid.append(grid)
+    with pytest.raises(ConfigError, match=r"^environment\.args: .* more than 50 levels"):
+        as_settings({"environment.args": {"grid": grid}})

@@ -80,3 +80,14 @@ def test_a_run_file_of_a_windows_editor(tmp_path: Path, encoding: str) -> None:
     assert (config.preset, config.environment.args) == ("cartpole", {"name": "\u00e4"})
     path.write_bytes('preset = "cartpole"'.encode("utf-16-le"))  # without its mark
     assert "not UTF-8 text. Save it as UTF-8" in error_of(path)
+
+
+@pytest.mark.parametrize("value", ["[" * 60 + "]" * 60, "[" * 5000 + "]" * 5000, "{a" + ".a" * 900 + " = 1}"], ids=len)
+def test_a_value_that_is_nested_too_deeply_is_refused(tmp_path, value):
+    error = error_of(write(tmp_path, f"[environment]\nargs = {{ grid = {value} }}"))
+    assert "run.toml" in error
+    assert "more than 50 levels" in error
+
+
+def test_a_file_without_end_is_refused():
+    assert "at most 64 MiB" in error_of(Path("/dev/zero"))

@@ -65,6 +65,7 @@ def test_a_range_of_ports_counts_as_one_line_for_each() -> None:
     ("line", "named"),
     [
         ("oak:9-7", "9-7"),
+        ("oak:5670-6570", "901 ports"),
         ("oak:7-", "7-"),
         ("oak:7-65536", "65536"),
         ("elm:1-3", "elm:2"),

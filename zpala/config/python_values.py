@@ -12,6 +12,7 @@ import torch
 
 from zpala.callback import Callback
 from zpala.config.cli_options import TABLES, table_of
+from zpala.config.toml_files import TOO_DEEP, is_too_deep
 from zpala.environments.registrations import ids_only_here
 from zpala.errors import ConfigError
 from zpala.rl.algorithm_lookup import ALGORITHMS
@@ -30,6 +31,9 @@ def as_settings(values: Mapping[str, object]) -> dict[str, object]:
     that can't be converted or pickled raises ConfigError. If the environment needs this program's
     Gymnasium registrations, it is pickled with them.
     """
+    for place, value in values.items():
+        if is_too_deep(value):
+            raise ConfigError(f"{place}: {TOO_DEEP}. Flatten it.")
     settings = _converted(values)
     env_id = settings.get("environment.id")
     if not isinstance(env_id, str):

@@ -13,6 +13,10 @@ from zpala.config.settings_source import SettingsSource
 from zpala.errors import ConfigError, suggest_names
 from zpala.system.paths import decode_text
 
+FILE_MAX_BYTES = 64 * 2**20
+NESTING_MAX = 50  # levels of lists and tables in one value
+TOO_DEEP = f"a value has more than {NESTING_MAX} levels of lists and tables"
+
 _PRESETS = Path(__file__).with_name("presets")
 _KEY = r"""(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')"""
 _HEADER = re.compile(r"\s*\[\s*([^\[\]]+?)\s*\]\s*(#.*)?$")
@@ -22,7 +26,11 @@ _ASSIGNMENT = re.compile(rf"\s*({_KEY}(?:\s*\.\s*{_KEY})*)\s*=")
 def file_source(path: Path) -> SettingsSource:
     """Reads the settings of a run file, or raises ConfigError."""
     try:
-        return toml_source(decode_text(path.read_bytes()), str(path))
+        with path.open("rb") as file:
+            content = file.read(FILE_MAX_BYTES + 1)
+        if len(content) > FILE_MAX_BYTES:
+            raise ConfigError(f"{path}: a run file has at most {FILE_MAX_BYTES >> 20} MiB. Name a smaller file.")
+        return toml_source(decode_text(content), str(path))
     except OSError as error:
         raise ConfigError(f"{path}: cannot read the run file ({error.strerror}). Name an existing TOML file.") from None
     except UnicodeDecodeError:
@@ -45,17 +53,29 @@ def toml_source(text: str, name: str) -> SettingsSource:
     """Parses a run file into settings by dotted name. Tables below the sections stay dicts."""
     try:
         tables = tomllib.loads(text)
+    except RecursionError:
+        raise ConfigError(f"{name}: {TOO_DEEP}. Flatten it.") from None
     except ValueError as error:  # The TOML is invalid, or a number has too many digits.
         raise ConfigError(
             f"{name}: invalid TOML: {error}. Write strings in quotes and sections in [brackets]."
         ) from None
     values: dict[str, object] = {}
     for key, value in tables.items():
+        if any(map(is_too_deep, value.values() if isinstance(value, dict) else [value])):
+            raise ConfigError(f"{name}: in [{key}], {TOO_DEEP}. Flatten it.")
         if isinstance(value, dict):
             values.update({f"{key}.{field}": restore_none(entry) for field, entry in value.items()})
         else:
             values[key] = value
     return SettingsSource(name, values, {key: f"line {number}" for key, number in key_lines(text).items()})
+
+
+def is_too_deep(value: object, levels: int = NESTING_MAX) -> bool:
+    """Returns whether ``value`` has more than ``levels`` levels of lists and tables. It may contain itself."""
+    if not isinstance(value, list | tuple | Mapping):
+        return False
+    entries = value.values() if isinstance(value, Mapping) else value
+    return levels == 0 or any(is_too_deep(entry, levels - 1) for entry in entries)
 
 
 def key_lines(text: str) -> dict[str, int]:

@@ -13,7 +13,7 @@ from zpala.config.cli_options import table_of
 from zpala.config.sb3_cleanrl_names import COUNTERPARTS, translation
 from zpala.config.sections import SECTIONS, fields
 from zpala.config.settings_source import SettingsSource
-from zpala.config.toml_files import toml_document
+from zpala.config.toml_files import NESTING_MAX, TOO_DEEP, is_too_deep, toml_document
 from zpala.errors import ConfigError, suggest_names
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
 
@@ -25,6 +25,8 @@ def check_source(source: SettingsSource, algorithm_name: str, algorithm: type[Al
         if key not in settings and table_of(key) is None:
             problem = _explain_unknown(key, settings, algorithm_name)
             raise ConfigError(f"{source.place(key)}: {problem}")
+        if is_too_deep(value, NESTING_MAX if table_of(key) is None else NESTING_MAX - 1):  # Its table is a level, too.
+            raise ConfigError(f"{source.place(key)}: {TOO_DEEP}. Flatten it.")
         try:
             toml_document({key: value})
         except ValueError as error:

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field, replace
 from zpala.errors import ConfigError, list_names
 
 NODES_MAX = 2**16
+RANGE_MAX = 256  # ports in one range; a longer one is a typing error
 NODE_ENVS_MAX = 500  # The largest value of the option ``envs=N``.
 DIGEST_BYTES = 16
 LOOPBACK = ("127.0.0.1", "::1")
@@ -278,6 +279,10 @@ def _parse_address(word: str) -> tuple[str, range]:
     ports = range(parse_port(ends[0]), parse_port(ends[-1]) + 1)
     if not ports:
         raise ConfigError(f"the range of ports {digits} is empty; write the lower port first, as in node1:5670-5677")
+    if len(ports) > RANGE_MAX:
+        raise ConfigError(
+            f"the range {digits} has {len(ports)} ports, and each is a node; write a range of at most {RANGE_MAX}"
+        )
     return _canonical_address(host), ports
 
 
