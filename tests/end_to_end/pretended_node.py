@@ -14,4 +14,4 @@ if __name__ == "__main__":
         with cuda:
             main()
     finally:
-        print(f"the pretended device has replayed {cuda.recorder.replays} graphs", flush=True)
+        print(f"the pretended device has replayed {cuda.replays} graphs", flush=True)

@@ -1,18 +1,20 @@
 """A CUDA device without a GPU: its tensors say ``cuda:0`` and have their numbers on the CPU.
 
-``PretendedCuda.waits`` counts the places where the host waits for the device. These mistakes raise RuntimeError:
+``PretendedCuda.waits`` counts the places where the host waits for the device, and ``eager`` the operations outside
+of graphs. These mistakes raise RuntimeError:
 
 * An operation mixes devices. That includes the CPU's scalars, which CUDA accepts but a graph would never read again.
 * A generator belongs to the other device.
 * The host changes pinned memory before it has waited for an asynchronous copy of it.
 * A recording of a graph waits for the device, copies from the host, or draws random numbers.
 * A deterministic run uses an operation that has no deterministic kernel.
+* Two streams use the same memory without an order between them; see ``pretended_streams.py``.
 
-Graphs are tapes (see ``tape.py``). Streams do nothing, so only a real GPU tests their order.
+Graphs are tapes; see ``tape.py``.
 """
 
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
@@ -25,7 +27,8 @@ import torch
 from torch import Generator, Tensor
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
-from tests.rl.tape import Tape, TapeRecorder
+from tests.rl.pretended_streams import Stream, Streams
+from tests.rl.tape import Tape, TapeRecorder, written_by
 
 CUDA = torch.device("cuda", 0)
 CPU = torch.device("cpu")
@@ -35,6 +38,7 @@ _INDEXING = {_aten.index.Tensor, _aten.index_put.default, _aten.index_put_.defau
 _READS = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
 # The documentation of ``torch.use_deterministic_algorithms`` has the whole list.
 _NONDETERMINISTIC = {_aten.median.dim, _aten.histc.default, _aten._adaptive_avg_pool2d_backward.default}
+_ALLOCATIONS = {_aten.empty, _aten.empty_like, _aten.empty_strided}
 _COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
 
 
@@ -80,17 +84,20 @@ class OnDevice(Tensor):
 
 
 class PretendedCuda(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Within it, ``CUDA`` is a device. ``waits``: by the function of zpala that waited."""
+    """Within it, ``CUDA`` is a device. ``waits`` and ``eager`` count by the calling function of zpala."""
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.waits: Counter[str] = Counter()
-        self.recorder = TapeRecorder()
+        self.eager: Counter[str] = Counter()
+        self.replays = 0
+        self.streams = Streams()
+        self._recorders: dict[object, TapeRecorder] = defaultdict(TapeRecorder)  # by the pool of memory
         self._tape: Tape | None = None  # the graph that is being recorded
         self._graph_seed: Tensor | None = None
         self._generators: dict[int, Generator] = {}  # the device's generators, by address
         self._pinned: WeakValueDictionary[int, torch.UntypedStorage] = WeakValueDictionary()
-        self._uploads: list[tuple[Tensor, bytes, str]] = []  # source, content and caller of each unfinished copy
+        self._uploads: dict[Stream, list[tuple[Tensor, bytes, str]]] = defaultdict(list)  # source, content, caller
 
     def __torch_dispatch__(self, operation: Any, types: Any, arguments: Any = (), options: Any = None) -> Any:
         given: list[Tensor] = []
@@ -118,6 +125,11 @@ class PretendedCuda(TorchDispatchMode):  # type: ignore[no-untyped-call]
             result = operation(*plain, **plain_options)
             return self.pin(result) if is_pinned else result
 
+        is_launched = self._tape is None and not operation.is_view and operation.overloadpacket not in _ALLOCATIONS
+        if is_launched:
+            self.eager[_caller()] += 1
+            written = [tensor for tensor in written_by(operation, plain, plain_options) if id(tensor) in on_device]
+            self._launch(operation, [tensor.numbers for tensor in on_device.values()], written)
         if operation not in _COPIES:
             self._check_kernel(operation, arguments, given)
         elif there != isinstance(given[-1], OnDevice):
@@ -126,6 +138,8 @@ class PretendedCuda(TorchDispatchMode):  # type: ignore[no-untyped-call]
             result = operation(*plain, **plain_options)
         if not there:
             return result
+        if is_launched and isinstance(result, Tensor):
+            self._launch(operation, [], [result])
         with torch.inference_mode(given[0].is_inference()) if operation.is_view else nullcontext():
             return _changed(
                 result, lambda tensor: on_device[id(tensor)] if id(tensor) in on_device else OnDevice(tensor)
@@ -143,22 +157,29 @@ class PretendedCuda(TorchDispatchMode):  # type: ignore[no-untyped-call]
         return tensor
 
     @contextmanager
-    def record(self, graph: SimpleNamespace, **options: object) -> Iterator[None]:
+    def record(self, graph: SimpleNamespace, pool: object, **options: object) -> Iterator[None]:
         """Replaces ``torch.cuda.graph``."""
         # Before PyTorch 2.11, the first recording creates a tensor in its own mode, and all recordings write into it.
         if self._graph_seed is None:
             self._graph_seed = torch.empty(1)
         self._graph_seed.zero_()
+        self.streams.synchronize(self.streams.all)
         try:
-            with self.recorder.new_tape() as self._tape:
+            with self._recorders[pool].new_tape() as self._tape:
                 yield
-            graph.replay = partial(self._replay, self._tape)
+            graph.replay = partial(self._replay, self._recorders[pool], self._tape, self._tape.accesses())
         finally:
             self._tape = None
 
-    def _replay(self, tape: Tape) -> None:
+    def _replay(self, recorder: TapeRecorder, tape: Tape, accesses: tuple[list[Tensor], list[Tensor]]) -> None:
+        self.replays += 1
         with _disable_current_modes(), torch.inference_mode():
-            self.recorder.replay(tape)
+            self._launch("a graph", *accesses)
+            recorder.replay(tape)
+
+    def _launch(self, work: object, read: Sequence[Tensor], written: Sequence[Tensor]) -> None:
+        if not self.streams.launch(read, written):
+            raise RuntimeError(f"{work} in {_caller()} doesn't wait for another stream that uses the same memory")
 
     def _check_kernel(self, operation: Any, arguments: Sequence[Any], tensors: Sequence[Tensor]) -> None:
         waits = bool(_READS & set(operation.tags))
@@ -182,14 +203,14 @@ class PretendedCuda(TorchDispatchMode):  # type: ignore[no-untyped-call]
         elif isinstance(source, OnDevice):
             raise RuntimeError(f"{_caller()} doesn't wait for its copy from the device")
         elif source.untyped_storage().data_ptr() in self._pinned:
-            self._uploads.append((source, source.numpy().tobytes(), _caller()))
+            self._uploads[self.streams.current].append((source, source.numpy().tobytes(), _caller()))
 
     def _wait(self) -> None:
         if self._tape is not None:
             raise RuntimeError(f"{_caller()} needs the host, so it cannot be recorded")
         self.waits[_caller()] += 1
-        while self._uploads:
-            source, content, caller = self._uploads.pop()
+        self.streams.synchronize([self.streams.current])
+        for source, content, caller in self._uploads.pop(self.streams.current, []):
             if source.numpy().tobytes() != content:
                 raise RuntimeError(f"pinned memory has changed during an asynchronous copy of {caller}")
 
@@ -223,16 +244,15 @@ def _caller() -> str:
 def install(monkeypatch: pytest.MonkeyPatch) -> PretendedCuda:
     """The device for one test; replaces what PyTorch can't do without a GPU."""
     cuda = PretendedCuda()
-    stream = SimpleNamespace(wait_stream=lambda other: None)
     replacements: dict[str, object] = {
         "_lazy_init": lambda: None,
         "device_count": lambda: 1,
         "get_device_name": lambda device: "Pretended GPU",
         "set_device": lambda device: None,
-        "Stream": lambda device: stream,
-        "current_stream": lambda device: stream,
+        "Stream": lambda device, priority=0: Stream(cuda.streams),
+        "current_stream": lambda device: cuda.streams.current,
         "set_stream": lambda stream: None,
-        "stream": nullcontext,
+        "stream": cuda.streams.use,
         "graph_pool_handle": object,
         "CUDAGraph": SimpleNamespace,
         "graph": cuda.record,

@@ -30,7 +30,7 @@ class Tape(TorchDispatchMode):  # type: ignore[no-untyped-call]
     def __torch_dispatch__(self, operation: Any, types: Any, arguments: Any = (), options: Any = None) -> Any:
         options = options or {}
         _check(operation, arguments)
-        self._keep(operation, arguments, options)
+        self._before += [(tensor, tensor.clone()) for tensor in written_by(operation, arguments, options)]
         given = {_address(each) for each in _tensors((arguments, options))}
         result = operation(*arguments, **options)
         results = list(_tensors(result))
@@ -44,6 +44,12 @@ class Tape(TorchDispatchMode):  # type: ignore[no-untyped-call]
             tensor.copy_(before)
         self._before.clear()
 
+    def accesses(self) -> tuple[list[Tensor], list[Tensor]]:
+        """Returns the tensors that a replay reads, and those that it writes."""
+        kernels = [entry for entry in self.operations if not entry[0].is_view]
+        read = [tensor for _, arguments, options, _ in kernels for tensor in _tensors((arguments, options))]
+        return read, [*self.made.values(), *(tensor for entry in kernels for tensor in written_by(*entry[:3]))]
+
     def play(self) -> None:
         for operation, arguments, options, results in self.operations:
             for old, new in zip(results, _tensors(operation(*arguments, **options)), strict=True):
@@ -54,17 +60,6 @@ class Tape(TorchDispatchMode):  # type: ignore[no-untyped-call]
         for each in self.made.values():
             if each.is_floating_point():
                 each.fill_(float("nan"))
-
-    def _keep(self, operation: Any, arguments: Any, options: Any) -> None:
-        names = [argument.name for argument in operation._schema.arguments]
-        values = {**dict(zip(names, arguments, strict=False)), **options}
-        for argument in operation._schema.arguments:
-            if (
-                argument.alias_info is not None
-                and argument.alias_info.is_write
-                and isinstance(values.get(argument.name), Tensor)
-            ):
-                self._before.append((values[argument.name], values[argument.name].clone()))
 
 
 class TapeRecorder(CudaRecorder):
@@ -111,6 +106,14 @@ class TapeRecorder(CudaRecorder):
         with torch.inference_mode():
             for tape in self.tapes:
                 tape.spoil()
+
+
+def written_by(operation: Any, arguments: Any, options: Any) -> list[Tensor]:
+    """Returns the arguments that ``operation`` changes in place."""
+    declared = operation._schema.arguments
+    values = dict(zip((argument.name for argument in declared), arguments, strict=False)) | options
+    names = [argument.name for argument in declared if argument.alias_info and argument.alias_info.is_write]
+    return list(_tensors([values.get(name) for name in names]))
 
 
 def _check(operation: Any, arguments: Any) -> None:

@@ -62,7 +62,7 @@ def known_waits(optimizer_steps: int) -> Counter[str]:
     return Counter(
         {
             "Rollout.set_actions": STEPS * len(GROUPS),
-            **dict.fromkeys(("A2C.update", "NStepQ.update", "_update_normalizer"), 1),
+            **dict.fromkeys(("A2C.update", "NStepQ.update"), 1),
             **dict.fromkeys(
                 ("", "learn_from", "Algorithm.minimize", "Algorithm.minimize.<locals>.<dictcomp>"), 100
             ),  # callers of the example's functions
@@ -117,7 +117,7 @@ def test_damped_and_delayed_steps_on_a_gpu_reach_the_snapshot_as_on_the_cpu(cuda
 def test_evaluation_on_a_gpu_equals_that_on_the_cpu(
     name: str, cuda: PretendedCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", True)
+    monkeypatch.setattr(torch.backends.cudnn.conv, "fp32_precision", "tf32")
     config = load_config(None, {"algorithm.name": name, "network.lstm_size": 128 if name == "ppo" else 0})
     given = find_format(config.environment).spec
     observations, begins = (
@@ -133,7 +133,7 @@ def test_evaluation_on_a_gpu_equals_that_on_the_cpu(
             [agent.choose(observations, begins, torch.Generator().manual_seed(2)) for _ in range(3)] for agent in agents
         )
     assert [actions.tolist() for actions in one] == [actions.tolist() for actions in other]
-    assert not torch.backends.cudnn.allow_tf32, "as in training"
+    assert torch.backends.cudnn.conv.fp32_precision == "ieee", "as in training"
 
 
 def test_a_deterministic_run_finds_the_origin_of_its_observations(cuda: PretendedCuda) -> None:

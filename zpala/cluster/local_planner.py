@@ -5,14 +5,16 @@ from contextlib import suppress
 
 import torch
 
+from zpala.cluster.fork_server_preload import preload_nodes
 from zpala.cluster.ray.connection import free_room
 from zpala.config.sections import Config
 from zpala.environments.stepping.preflight import PreflightResult
 from zpala.errors import ConfigError
 from zpala.node.setup.build import create_algorithm
-from zpala.node.setup.machine_facts import learning_of, this_machine
+from zpala.node.setup.machine_facts import device_for, learning_of, this_machine
 from zpala.node.setup.machine_plan import FEW_NODES, Learning, Machine, Workload, plan_machine
 from zpala.node.setup.plan_messages import describe_idle_cores, describe_plan
+from zpala.system.device_choice import working_gpus
 from zpala.system.global_state import torch_threads
 from zpala.transport.topology_files import load_topology
 
@@ -22,7 +24,7 @@ class LocalPlanner:
 
     def __init__(self, config: Config, preflight: PreflightResult) -> None:
         self.workload = Workload(config, preflight.spec, preflight.workers, preflight.simulator)
-        self._machine = this_machine(config)
+        self._machine = this_machine(config, working_gpus(device_for(config, preflight.spec), preload_nodes()))
         self._learning = _learning_on(self._machine, self.workload)
 
     def default_nodes(self) -> int:

@@ -234,13 +234,19 @@ class NodeConfig(Section):
 
     device: Annotated[str, AfterValidator(_checked_device)] = Field(
         "auto",
-        description="cpu, cuda or cuda:1; auto: a GPU if one works. The nodes of a machine take its GPUs in turn.",
+        description="cpu, cuda or cuda:1; auto: a GPU if one works, unless the network is a small one for vectors. "
+        "The nodes of a machine take its GPUs in turn.",
     )
     compile: bool | Literal["auto"] = Field(
         "auto",
         description="Compile the steps of acting and learning, with shipped algorithms and "
         "networks. On the CPU this needs the mlp and a C++ compiler, and auto compiles after 30 s "
         "of training, but not with run.deterministic. A GPU uses CUDA graphs unless this is false.",
+    )
+    overlap: bool | Literal["auto"] = Field(
+        "auto",
+        description="Keep stepping the environments during an update. This needs a2c with envs_per_step, a shipped "
+        "network and no workers. auto: on a GPU.",
     )
     num_envs: int | None = Field(
         None,

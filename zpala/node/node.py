@@ -355,9 +355,7 @@ class Node:
         seeds = environment_seeds(self._config.run.seed, rank, settings.num_envs, start)
         seed_process(seeds[0])
         options = PoolOptions(
-            # A GPU chooses actions for one half of the environments while the other half steps.
-            # On a CPU, that is slower than one batch. Only Atari games are known to be thread-safe.
-            actors=2 if setup.device.type == "cuda" and setup.spec.atari else 1,
+            actors=setup.plan.groups,
             threads=setup.plan.threads,
             format=setup.preflight.format,
             kept=setup.preflight.take_kept(),

@@ -90,7 +90,8 @@ def build_algorithm(context: Context) -> Algorithm:
     algorithm_class = find_algorithm(settings.name)
     if context.flat.parameters.is_cuda:
         # With TF32, convolutions and LSTMs would round their inputs to 10 bits of mantissa.
-        torch.backends.cudnn.allow_tf32 = False
+        torch.backends.cudnn.conv.fp32_precision = "ieee"
+        torch.backends.cudnn.rnn.fp32_precision = "ieee"
     try:
         return algorithm_class(context)
     except Exception as error:

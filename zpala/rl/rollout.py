@@ -148,6 +148,8 @@ class Rollout:
         self.reused = torch.zeros(cells, dtype=torch.bool)
         self.weights = torch.ones(cells, dtype=torch.float32)
         self.batch_size = num_steps * num_envs
+        # On a GPU, the built-in algorithms keep their uploads of the observations here, for the update.
+        self.device_observations: Tensor | None = None
         self.restarted()
 
     def __setattr__(self, name: str, value: object) -> None:
@@ -240,3 +242,9 @@ class Rollout:
     def carry(self) -> None:
         """Begins the next rollout by copying the last row of observations to row 0."""
         np.copyto(self._arrays["observations"][0], self._arrays["observations"][-1])
+
+    def continue_from(self, previous: Rollout, columns: slice) -> None:
+        """Begins this rollout in ``columns`` as if its buffer had held the ``previous`` one, which stays intact."""
+        self._arrays["observations"][0, columns] = previous._arrays["observations"][-1, columns]
+        for name in ("terminated", "truncated", "valid"):
+            self._arrays[name][-1, columns] = previous._arrays[name][-1, columns]

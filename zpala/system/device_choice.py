@@ -5,11 +5,14 @@ PyTorch's own checks are not enough: ``device_count`` includes GPUs whose driver
 """
 
 import warnings
+from contextlib import suppress
+from multiprocessing.connection import Connection
 from typing import NamedTuple
 
 import torch
 
 from zpala.errors import Error
+from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod
 from zpala.system.slurm_allocation import lacks_gpu
 
 _CPU = torch.device("cpu")
@@ -40,6 +43,26 @@ def choose_device(name: str, node: int) -> DeviceChoice:
     elif choice.device.index is not None:
         torch.cuda.set_device(choice.device)  # Streams, graphs and pinned memory use the current device.
     return choice
+
+
+def working_gpus(name: str, start_method: StartMethod) -> int:
+    """Returns the number of GPUs that the nodes of a launcher can use, if ``name`` is their ``node.device``.
+
+    The test kernels run in a child process, because CUDA would keep memory on every GPU until this process ends.
+    """
+    count = 0 if name == "cpu" or (name == "auto" and lacks_gpu()) else torch.cuda.device_count()
+    if not count or name != "auto":  # A node that insists on a GPU reports its failure itself.
+        return count
+    with ChildProcess(_send_working_count, start_method=start_method) as child, suppress(EOFError):
+        if child.connection.poll(START_LIMIT_S):
+            return int(child.connection.recv())
+    return 0
+
+
+def _send_working_count(connection: Connection) -> None:
+    warnings.simplefilter("ignore")  # The nodes say why they use the CPU.
+    devices = [torch.device("cuda", index) for index in range(torch.cuda.device_count())]
+    connection.send(sum(not try_device(device) for device in devices))
 
 
 def try_device(device: torch.device) -> str:

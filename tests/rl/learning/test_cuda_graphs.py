@@ -28,7 +28,7 @@ CPU = torch.device("cpu")
 STEPS, ENVS, GROUPS, UPDATES = 4, 6, ((0, 3), (3, 6)), 10
 BOX = EnvironmentSpec("test", (3,), spec().observation_dtype, Box((-1.0, -2.0), (1.0, 2.0)), 1, False, "test")
 IMAGES = spec((4, 36, 36), "uint8", 3)
-A2C_FUNCTIONS = {"PolicyGradient._act", "PolicyGradient._values", "A2C._gradient"}
+A2C_FUNCTIONS = {"PolicyGradient._act", "A2C._steps"}
 PPO_FUNCTIONS = {"PolicyGradient._act", "PolicyGradient._values", "PPO._gae_returns", "PPO._gradient"}
 NSTEP_FUNCTIONS = {"QLearning._act", "NStepQ._bootstrap", "NStepQ._gradient"}
 NSTEP = NStepQSettings(target_update_steps=3)
@@ -39,7 +39,13 @@ Case = tuple[type[Algorithm], Any, EnvironmentSpec, dict[str, Any], set[str]]
 CASES: dict[str, Case] = {
     "a2c": (A2C, A2CSettings(gae_lambda=0.9), spec(), {}, A2C_FUNCTIONS),
     "a2c images": (A2C, A2CSettings(clip_rewards=True), IMAGES, {"channels_last": True}, A2C_FUNCTIONS),
-    "a2c normalized": (A2C, A2CSettings(), spec(), {"normalize_observations": True}, A2C_FUNCTIONS),
+    "a2c normalized": (
+        A2C,
+        A2CSettings(),
+        spec(),
+        {"normalize_observations": True},
+        A2C_FUNCTIONS | {"Algorithm._observe"},
+    ),
     "a2c squashed": (A2C, A2CSettings(), BOX, {"squash_actions": True}, A2C_FUNCTIONS),
     "a2c lstm": (A2C, A2CSettings(), spec(), {"lstm_size": 8}, A2C_FUNCTIONS),
     "a2c resnet": (A2C, A2CSettings(), IMAGES, {"name": "impala_resnet"}, A2C_FUNCTIONS),

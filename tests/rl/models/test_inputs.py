@@ -1,7 +1,10 @@
+import math
+
 import numpy as np
 import pytest
 import torch
 from numpy.typing import NDArray
+from torch import Tensor
 
 from tests.rl.rollouts import assert_views, network_of, spec
 from zpala.gossip.snapshots import delta_into
@@ -12,6 +15,11 @@ from zpala.rl.models.normalizer import HORIZON, Normalizer
 from zpala.rl.models.trunks import CombinedTrunk
 from zpala.rl.observation_layout import ObservationPart
 from zpala.rl.spec import EnvironmentSpec
+
+
+def observe(normalizer: Normalizer, x: Tensor, valid: Tensor, limit: float = math.inf) -> None:
+    normalizer.collect(x, valid, limit)
+    normalizer.count(len(valid))
 
 
 def data(count: int, seed: int) -> torch.Tensor:
@@ -30,7 +38,7 @@ def deviations_after(batches: list[torch.Tensor], limit: float = np.inf) -> NDAr
     normalizer = Normalizer(3)
     normalizer.start(data(1, 0) * torch.tensor([0.0, 1.0, 1.0]))
     for x in batches:
-        normalizer.observe(x, torch.ones(len(x), dtype=torch.bool), limit)
+        observe(normalizer, x, torch.ones(len(x), dtype=torch.bool), limit)
     return (1 / normalizer.statistics()[1]).numpy()
 
 
@@ -63,7 +71,7 @@ def test_a_rare_state_in_a_constant_element_reaches_the_network() -> None:
     normalizer = Normalizer(1)
     x = torch.zeros(1000, 1)
     x[0] = 1e4
-    normalizer.observe(x, torch.ones(1000, dtype=torch.bool))
+    observe(normalizer, x, torch.ones(1000, dtype=torch.bool))
     assert normalizer(x[:2]).flatten().tolist() == pytest.approx([10.0, 0.0], abs=0.1)
 
 
@@ -73,7 +81,7 @@ def test_mean_and_deviation_are_those_of_all_valid_observations() -> None:
         x = data(64, batch)
         valid = torch.rand(64, generator=torch.Generator().manual_seed(batch)) < 0.7
         x[~valid] = 1e9 if batch % 2 else float("nan")
-        normalizer.observe(x, valid)
+        observe(normalizer, x, valid)
         seen.append(x[valid].double().numpy())
     whole = np.concatenate(seen)
     mean, scale = normalizer.statistics()
@@ -88,7 +96,7 @@ def test_mean_and_deviation_are_those_of_all_valid_observations() -> None:
 def test_what_never_varies_becomes_nothing() -> None:
     normalizer = Normalizer(3)
     for _ in range(50):
-        normalizer.observe(torch.tensor([[0.0, 7.0, -1e4]]).expand(100, 3), torch.ones(100, dtype=torch.bool))
+        observe(normalizer, torch.tensor([[0.0, 7.0, -1e4]]).expand(100, 3), torch.ones(100, dtype=torch.bool))
     assert normalizer(torch.tensor([[0.0, 7.0, -1e4]])).abs().max() < 1e-3
     assert normalizer(torch.tensor([[5.0, 8.0, 0.0]])).isfinite().all()
 
@@ -96,7 +104,7 @@ def test_what_never_varies_becomes_nothing() -> None:
 def test_small_numbers_that_vary_are_seen() -> None:
     x = torch.rand(5000, 1, generator=torch.Generator().manual_seed(1)) * 2e-3
     normalizer = Normalizer(1)
-    normalizer.observe(x, torch.ones(5000, dtype=torch.bool))
+    observe(normalizer, x, torch.ones(5000, dtype=torch.bool))
     normalised = normalizer(x)
     assert normalised.mean().abs() < 1e-2
     assert normalised.std() == pytest.approx(1.0, rel=1e-2)
@@ -126,7 +134,7 @@ def test_sensors_that_vary_by_a_fraction_of_their_value_are_seen() -> None:
     normalizer, x = Normalizer(6), readings(50_000, 1)
     normalizer.start(x[:8])
     for step in range(0, 50_000, 80):
-        normalizer.observe(x[step : step + 80], torch.ones(80, dtype=torch.bool))
+        observe(normalizer, x[step : step + 80], torch.ones(80, dtype=torch.bool))
     moderate = [0, 1, 2, 3, 5]
     np.testing.assert_allclose(normalizer(x)[:, moderate], standardised(x, x)[:, moderate], atol=0.05)
     assert (
@@ -179,7 +187,7 @@ def test_one_observation_at_a_time_counts_as_much_as_many() -> None:
     one = torch.ones(1, dtype=torch.bool)
     for value in x:
         sums = sums * np.exp(-1 / HORIZON) + (1 - np.exp(-1 / HORIZON)) * np.array([1.0, value, float(value) ** 2])
-        normalizer.observe(torch.tensor([[float(value)]]), one)
+        observe(normalizer, torch.tensor([[float(value)]]), one)
     mean, scale = normalizer.statistics()
     assert mean.item() == pytest.approx(sums[1] / sums[0], abs=2e-5)
     assert 1 / scale.item() == pytest.approx(np.sqrt(sums[2] / sums[0] - (sums[1] / sums[0]) ** 2), rel=1e-2)
@@ -190,7 +198,7 @@ def test_old_observations_fade() -> None:
     everything = torch.ones(200_000, dtype=torch.bool)
     for value in (0.0, 4.0):
         for _ in range(10):
-            normalizer.observe(torch.full((200_000, 1), value), everything)
+            observe(normalizer, torch.full((200_000, 1), value), everything)
     old = np.exp(-2_000_000 / HORIZON) * (
         np.exp(2_000_000 / HORIZON) - 1
     )  # weights of the first and of the second half
@@ -207,7 +215,7 @@ def test_averaging_two_nodes_merges_their_statistics() -> None:
         network = network_of(spec((3,)), name="mlp", hidden_sizes=(8,), normalize_observations=True)
         flat = FlatParameters(network)
         network.inputs.observe(x, torch.ones(count, dtype=torch.bool))
-        both.observe(x, torch.ones(count, dtype=torch.bool))
+        observe(both, x, torch.ones(count, dtype=torch.bool))
         nodes.append((network, flat))
     before = [flat.parameters.numpy().copy() for _, flat in nodes]
     for (_, flat), mine, theirs in zip(nodes, before, reversed(before), strict=True):

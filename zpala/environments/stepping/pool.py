@@ -63,7 +63,7 @@ class PoolOptions:
 
     workers: int | None = None  # None takes the number from the settings.
     actors: int = 1  # the number of threads, if there are no workers
-    threads: int = 1  # for Atari games
+    threads: int = 1  # for the Atari games of each actor, so that one can use all cores while the others wait
     format: StorageFormat | None = None  # the preflight check's format; with None, the first instance determines it
     kept: ActorThread | None = None  # The preflight check's actor, whose open instance is reused as the first one.
     states: Sequence[WrapperState] = ()  # initial wrapper states, cycled if there are fewer than instances
@@ -173,8 +173,7 @@ class EnvironmentPool:
         for first, last in pairwise(count * number // actors for number in range(actors + 1)):
             actor = options.kept if first == 0 else None
             if actor is None:
-                atari_threads = max(1, options.threads // actors)
-                job = RunnerSpec(settings, last - first, self._size, atari_threads, options.avoids_main_thread)
+                job = RunnerSpec(settings, last - first, self._size, options.threads, options.avoids_main_thread)
                 actor = threads.actor(job, self.uses_workers, self._limits)
             self.groups.append(ActorEnvGroup(actor, range(first, last), self._retry_states[first:last]))
 

@@ -2,8 +2,8 @@
 
 ``LockStepCollector`` steps all environments together. It is the fastest collector for fast environments, and the only
 one whose results don't depend on timing. With ``AsyncCollector``, no worker waits for another. Its batches come from
-the experience log, so the transitions may be those of any node or earlier process. ``build_collector`` chooses a
-collector at the start. Only ``HybridCollector`` switches between the two later.
+the experience log, so the transitions may be those of any node or earlier process. ``overlapping_collector.py`` has
+one for A2C on a GPU. ``build_collector`` chooses a collector at the start. Only ``HybridCollector`` switches later.
 """
 
 import time
@@ -60,7 +60,7 @@ def new_rollout(algorithm: Algorithm, spec: EnvironmentSpec, rows: int, slots: i
     return Rollout(spec, rows, slots, pinned=is_pinned, extra=algorithm.per_step(), device=device)
 
 
-class _Stepping:
+class SteppingCollector:
     """The collectors' base class. A *cell* of a rollout is one step (row) of one slot (an environment or agent)."""
 
     pool: EnvironmentPool
@@ -93,6 +93,14 @@ class _Stepping:
     def release_episodes(self) -> None:
         self.report.ended += self.order.restart()
 
+    def _finish(self, rollout: Rollout) -> int:
+        """Prepares a rollout for its update, once the pool has written all rows. Returns its number of env_steps."""
+        arrays = rollout.arrays()
+        self.measure(arrays["raw_rewards"][arrays["valid"]], arrays["observations"][1:])
+        rollout.truncate_before_gaps()
+        self.progress.open_env_steps = rollout.valid_steps()
+        return self.progress.open_env_steps
+
     def _stamp(self, t: int, slots: slice) -> None:
         """Records the experience log's metadata for the transitions that begin at time step ``t`` of the rollout.
 
@@ -109,7 +117,7 @@ class _Stepping:
         self.report.episodes(episodes, in_order)
 
 
-class LockStepCollector(_Stepping):
+class LockStepCollector(SteppingCollector):
     """Fills rollouts by stepping all environments together: each step waits for the slowest one.
 
     While the environments of one actor thread step, the learner chooses actions for those of the next actor thread.
@@ -135,10 +143,7 @@ class LockStepCollector(_Stepping):
             self._fill(meanwhile)
         finally:
             self._log_rows()
-        arrays = rollout.arrays()
-        self.measure(arrays["raw_rewards"][arrays["valid"]], arrays["observations"][1:])
-        rollout.truncate_before_gaps()
-        self.progress.open_env_steps = env_steps = rollout.valid_steps()
+        env_steps = self._finish(rollout)
         self._valid_share = env_steps / rollout.valid.numel()
         return rollout, env_steps
 
@@ -198,7 +203,7 @@ class LockStepCollector(_Stepping):
             self._log_at = time.monotonic() + LOG_INTERVAL_S
 
 
-class AsyncCollector(_Stepping):
+class AsyncCollector(SteppingCollector):
     """Steps each environment at its own pace, and builds rollouts from the transitions in the experience log.
 
     The experience-sharing ``Strategy`` drives the stepping, and selects each batch. One forward pass chooses the

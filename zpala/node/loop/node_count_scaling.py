@@ -83,7 +83,8 @@ class GrowingBatchScaling:
     """Sets the learning rate's multiplier by the live nodes and the exchanges per update, and warns if those are few.
 
     This node has the fraction ``environment_share`` of ``num_envs``. The gradient clipping threshold is the configured
-    ``max_grad_norm`` times the number of live nodes. While the node has peers, its optimiser delays its steps.
+    ``max_grad_norm`` times the number of live nodes. While the node has peers, its optimiser delays its steps. If an
+    update has several optimiser steps, each counts as one update here.
     """
 
     def __init__(self, algorithm: Algorithm, environment_share: float) -> None:
@@ -93,7 +94,7 @@ class GrowingBatchScaling:
         self._recent_exchanges = 0.0  # a moving average per update, which starts at 0 so that the rate rises gradually
         # These two count since the last report, or since the number of live nodes has changed.
         self._updates = 0
-        self._exchanges = 0
+        self._exchanges = 0.0
         self._has_warned = False
 
     def begin(self, link: GossipLink) -> float:
@@ -103,8 +104,9 @@ class GrowingBatchScaling:
             self._algorithm.max_grad_norm.fill_(nodes * self._algorithm.settings.max_grad_norm)
             self._updates = self._exchanges = 0
         self._algorithm.optimizer.delay_steps(nodes > 1)
-        self._recent_exchanges += EXCHANGE_SMOOTHING * (len(link.applied) - self._recent_exchanges)
-        self._exchanges += len(link.applied)
+        exchanges = len(link.applied) / self._algorithm.steps_per_update
+        self._recent_exchanges += EXCHANGE_SMOOTHING * (exchanges - self._recent_exchanges)
+        self._exchanges += exchanges
         factor = self._algorithm.optimizer.lr_multiplier = self._factor(self._recent_exchanges)
         return factor
 

@@ -85,7 +85,7 @@ class NodeGossipLink:
         progress = self.strategy.progress
         episodes = self._report.episode_means(self.view.return_share)
         learns = not (updates.lacks_steps or self.strategy.follows)
-        self._reported = messages.ProcessProgress(
-            progress.updates, progress.env_steps, episodes, learns, updates.extremes
-        )
+        # Peers compare and average by the update, so each of a node's several steps per rollout counts as one.
+        count = progress.updates * updates.algorithm.steps_per_update
+        self._reported = messages.ProcessProgress(count, progress.env_steps, episodes, learns, updates.extremes)
         return self._reported

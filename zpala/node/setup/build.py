@@ -22,13 +22,16 @@ from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.topology import Topology
 from zpala.node.loop.collectors import AsyncCollector, Collector, HybridCollector, LockStepCollector
 from zpala.node.loop.compiler import build_compiler
+from zpala.node.loop.overlapping_collector import OverlappingCollector
 from zpala.node.loop.updates import ReplayUpdater, Updater
 from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.setup.experience_log import log_replay_bytes
 from zpala.node.setup.ignored_settings import refuse_unusable_network
 from zpala.node.setup.sharing_strategy import steps_unevenly, why_no_log_replay
 from zpala.rl.algorithm_lookup import ALGORITHMS, build_algorithm, find_algorithm
+from zpala.rl.algorithms.a2c import A2CSettings
 from zpala.rl.compatibility import refuse_combinations
+from zpala.rl.learning.acting_copy import ActingCopy
 from zpala.rl.learning.algorithm import Algorithm, Context
 from zpala.rl.learning.cuda_graphs import CudaRecorder, GraphExecutor
 from zpala.rl.learning.executor import Executor
@@ -89,12 +92,27 @@ def create_algorithm(
     # parameters.
     is_one_step = settings.name in ALGORITHMS and ALGORITHMS[settings.name].CAPABILITIES.one_step
     reuses = is_one_step and device.type == "cpu" and not steps_unevenly(config)
+    steps = settings.steps_per_update(config.environment.num_envs) if isinstance(settings, A2CSettings) else 1
+    acts_ahead = overlaps(config, has_gpu=device.type == "cuda")
+    reuses = reuses and steps == 1 and not acts_ahead
     optimizer = build_optimizer(settings, flat)
     seed = torch_seed(config.run.seed, rank)
     try:
-        return build_algorithm(Context(network, flat, optimizer, settings, seed, executor, reuses, replay))
+        return build_algorithm(
+            Context(network, flat, optimizer, settings, seed, executor, reuses, replay, steps, acts_ahead)
+        )
     except ConfigError as error:
         raise ConfigError(f"algorithm: {error}.") from error
+
+
+def overlaps(config: Config, *, has_gpu: bool) -> bool:
+    """Returns whether the environments step during updates. ``environment.workers`` must be resolved to a number."""
+    settings = config.algorithm
+    is_wanted = has_gpu if config.node.overlap == "auto" else config.node.overlap
+    # A copy of the user's algorithm or network might lack a state that learning changes.
+    is_built_in = settings.name in ALGORITHMS and config.network.name in NETWORK_NAMES
+    allows_lag = isinstance(settings, A2CSettings) and settings.envs_per_step is not None
+    return is_wanted and is_built_in and allows_lag and not config.environment.worker_count
 
 
 def _build_graphs(config: Config, flat: FlatParameters) -> GraphExecutor | None:
@@ -201,8 +219,13 @@ def build_updates(config: Config, algorithm: Algorithm, report: MetricsAggregato
 
 
 def build_collector(config: Config, updates: Updater, log: ExperienceLog, hosts: int = 1) -> Collector:
-    """Creates the rollout collector: lock-step, asynchronous or hybrid. ``hosts`` is the initial number of nodes."""
+    """Creates the rollout collector that suits the settings. ``hosts`` is the initial number of nodes."""
     slots = log.format.spec.num_slots(config.environment.num_envs)
+    device = updates.algorithm.device
+    if overlaps(config, has_gpu=device.type == "cuda"):
+        acting = ActingCopy(updates.algorithm, create_algorithm(config, log.format.spec, 0, device))
+        is_fixed = config.run.deterministic or device.type == "cpu"
+        return OverlappingCollector(updates, log, slots, acting, is_fixed=is_fixed)
     if steps_unevenly(config):
         if updates.algorithm.CAPABILITIES.uneven_steps:
             return AsyncCollector(updates, log, slots)

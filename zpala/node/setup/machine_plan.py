@@ -1,7 +1,8 @@
 """Plans a machine: its number of nodes, and each node's environments, threads and workers.
 
 The plan aims at the shortest time to a return. In a node, acting, simulating and learning take turns, so many small
-nodes use the cores better than a large one. The thresholds are coarse, so that the same command gives the same plan.
+nodes use the cores better than a large one. Only with a GPU can they overlap, and one node then takes many cores.
+The thresholds are coarse, so that the same command gives the same plan.
 The functions only calculate; ``machine_facts.py`` gathers their arguments.
 """
 
@@ -16,7 +17,7 @@ from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.strategy import Strategy
 from zpala.node.loop.node_count_scaling import own_environments, scales_with_nodes
-from zpala.node.setup.build import NODE_BYTES
+from zpala.node.setup.build import NODE_BYTES, overlaps
 from zpala.rl.algorithm_lookup import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
 from zpala.system.memory import STOP_SHARE
@@ -25,7 +26,12 @@ NODES_MAX = 16  # On Atari, 32 nodes saved little time over 16.
 # Simulators that wait, or whose cost is unknown, get this many nodes. It is also the limit for a shared batch, because
 # PPO learned some tasks worse with more than 64 simulators.
 FEW_NODES = 4
-NODES_PER_GPU = 4
+NODES_PER_GPU = 4  # for nodes that can keep only a few cores busy
+# A node whose Atari games step during its updates has this many games for each core, so that no core waits.
+GAMES_PER_CORE = 8
+GAMES_MAX = 128  # More games make the policy lag further, and their GPU would limit the node anyway.
+GROUP_GAMES = 32  # Each step of a group costs the node's only Python thread the same time, so groups are large.
+GAME_BYTES = 3_300_000
 CUDA_BYTES = 2_000_000_000  # the main memory that CUDA's libraries take in each node
 ENV_STEPS_PER_NODE = 50_000  # With a smaller share of the budget, a node makes too few updates.
 # From this duration of a step, workers are faster than the node itself, if they have ``WORKERS_MIN`` cores.
@@ -67,6 +73,7 @@ class NodePlan(NamedTuple):
     environments: int
     threads: int
     workers: int  # A node starts at most one for each environment.
+    groups: int = 1  # the number of actor threads among which it divides its environments, if it has no workers
 
     @property
     def started_workers(self) -> int:
@@ -85,7 +92,9 @@ def plan_machine(machine: Machine, workload: Workload, learning: Learning, nodes
     """Plans a run on one machine. ``nodes`` is the user's number of nodes, if there is one."""
 
     def plan(count: int, limit: str) -> MachinePlan:
-        return MachinePlan(count, plan_node(workload, max(1, machine.cores // count), count), limit)
+        return MachinePlan(
+            count, plan_node(workload, max(1, machine.cores // count), count, has_gpu=machine.gpus > 0), limit
+        )
 
     if nodes is not None:
         return plan(nodes, "")
@@ -96,7 +105,9 @@ def plan_machine(machine: Machine, workload: Workload, learning: Learning, nodes
     return best
 
 
-def plan_node(workload: Workload, cores: int, run_nodes: int, in_hosts: int | None = None) -> NodePlan:
+def plan_node(
+    workload: Workload, cores: int, run_nodes: int, in_hosts: int | None = None, *, has_gpu: bool = False
+) -> NodePlan:
     """Plans one of a run's ``run_nodes`` nodes, which has ``cores`` cores. ``in_hosts`` is its ``envs=N``."""
     config, spec, workers, simulator = workload
     given_envs = given_environments(config, in_hosts, cores)
@@ -108,12 +119,22 @@ def plan_node(workload: Workload, cores: int, run_nodes: int, in_hosts: int | No
     elif simulator.can_share and _is_slow(workload) and parallel >= WORKERS_MIN and not spec.images:
         workers = parallel
     environments = given_envs or own_environments(config.with_workers(workers), spec, run_nodes, cores)
-    if config.node.threads != "auto":
-        return NodePlan(environments, config.node.threads, workers)
+    if given_envs is None and has_gpu and _fills_cores(workload):
+        environments = _games_for(config, cores, environments)
     threads = cores if spec.images else 1
-    if _has_small_batches(config):
+    if config.node.threads != "auto":
+        threads = config.node.threads
+    elif _has_small_batches(config):
         threads = min(threads, max(environments, THREADS_PER_NODE))
-    return NodePlan(environments, threads, workers)
+    groups = 1
+    # While the GPU chooses actions for one group, the others step. Only Atari games are known to be thread-safe.
+    if has_gpu and spec.atari:
+        groups = next(
+            count
+            for count in (4, 3, 2)
+            if count == 2 or (environments % count == 0 and environments >= count * GROUP_GAMES)
+        )
+    return NodePlan(environments, threads, workers, groups)
 
 
 def given_environments(config: Config, in_hosts: int | None, cores: int) -> int | None:
@@ -130,7 +151,7 @@ def memory_needed(plan: MachinePlan, machine: Machine, workload: Workload, learn
     """Returns the bytes that all nodes of ``plan`` need, with their workers and simulators."""
     learner = NODE_BYTES + learning.replay_bytes + (CUDA_BYTES if machine.gpus else 0)
     workers = plan.node.started_workers * EMPTY_WORKER_BYTES
-    simulators = plan.node.environments * workload.simulator.memory_bytes
+    simulators = plan.node.environments * max(workload.simulator.memory_bytes, GAME_BYTES if workload.spec.atari else 0)
     return plan.nodes * (learner + workers + simulators)
 
 
@@ -183,13 +204,30 @@ def _limits(machine: Machine, workload: Workload, learning: Learning) -> list[tu
         limits.append((FEW_NODES, "the algorithm's learning rate doesn't grow with more nodes"))
     if step_s is None and not workload.workers:
         limits.append((FEW_NODES, "the cost of a step is unknown. To try more nodes, use -n"))
-    if machine.gpus:
+    if machine.gpus and _fills_cores(workload):
+        limits.append((machine.gpus, "each GPU has one node"))
+    elif machine.gpus:
         limits.append((NODES_PER_GPU * machine.gpus, f"a GPU serves {NODES_PER_GPU} nodes. Compare with --device cpu"))
     by_budget = _power_of_two(config.run.total_env_steps // ENV_STEPS_PER_NODE)
     least = FEW_NODES if _is_slow(workload) else 1
     limits.append((NODES_MAX, f"more than {NODES_MAX} nodes gain little"))
     limits.append((max(by_budget, least), "the budget (--total-env-steps) is too small for more nodes"))
     return limits
+
+
+def _fills_cores(workload: Workload) -> bool:
+    """Returns whether a single node with a GPU can keep many cores busy: its Atari games step during its updates."""
+    config = workload.config.with_workers(workload.workers)
+    return workload.spec.atari and is_vector(config.environment) and overlaps(config, has_gpu=True)
+
+
+def _games_for(config: Config, cores: int, least: int) -> int:
+    """Returns enough games for the ``cores``, as a multiple of an optimiser step's, unless the user wants others."""
+    per_step: int = getattr(config.algorithm, "envs_per_step")  # noqa: B009
+    # The result of a deterministic run must not depend on the machine.
+    if config.run.deterministic or config.environment.num_envs != per_step:
+        return least
+    return max(least, min(GAMES_PER_CORE * cores, GAMES_MAX) // per_step * per_step)
 
 
 def _fits_simulators_to_cores(workload: Workload) -> bool:

@@ -30,7 +30,7 @@ from zpala.node.setup.ignored_settings import (
     describe_flattened_images,
     warn_of_ignored_settings,
 )
-from zpala.node.setup.machine_facts import learning_of, this_machine
+from zpala.node.setup.machine_facts import device_for, learning_of, this_machine
 from zpala.node.setup.machine_plan import NODES_MAX, MachinePlan, Workload, plan_machine, plan_node
 from zpala.node.setup.plan_messages import describe_idle_cores, describe_plan
 from zpala.node.setup.preflight import check_environment, inherited_preflights
@@ -108,12 +108,18 @@ class NodeSetup:
         nodes_here = 1 if is_slurm_job else max(1, len(local_ranks))
         cores = share_of_cores(nodes_here)
 
-        # Run the preflight check, and decide the numbers of environments, threads and workers.
+        position = sum(rank < self.claim.rank for rank in local_ranks)
+        if peers.local_rank is not None:
+            position = peers.local_rank
+
+        # Run the preflight check, and decide the device and the numbers of environments, threads and workers.
         self.preflight = self._check_environment(resume, nodes_here)
         stack.callback(self.preflight.close)
         self.spec = self.preflight.spec
+        self._device_choice = choose_device(device_for(config, self.spec), position)
+        self.device = self._device_choice.device
         self._workload = Workload(config, self.spec, self.preflight.workers, self.preflight.simulator)
-        self.plan = plan_node(self._workload, cores, nodes, self.host.num_envs)
+        self.plan = plan_node(self._workload, cores, nodes, self.host.num_envs, has_gpu=self.device.type == "cuda")
         # Several threads help only if idle threads sleep; see ``prepare_import``.
         if config.node.threads == "auto" and os.environ.get("OMP_WAIT_POLICY", "").upper() != "PASSIVE":
             self.plan = self.plan._replace(threads=1)
@@ -121,14 +127,9 @@ class NodeSetup:
         self.config = self.run_config.with_num_envs(self.plan.environments)  # the settings of this node
 
         # Prepare the process, and build the network.
-        position = sum(rank < self.claim.rank for rank in local_ranks)
-        if peers.local_rank is not None:
-            position = peers.local_rank
         self._has_own_allocation = has_own_allocation
         self._nodes_on_cores = 1 if has_own_allocation else nodes_here
         self._is_first_here = has_own_allocation or position == 0
-        self._device_choice = choose_device(config.node.device, position)
-        self.device = self._device_choice.device
         self.memory = MemoryLimitCheck(config.node.max_memory_mb, total_bytes(), nodes_here)
         # Other nodes on this machine may already have taken their share of the memory.
         available = min(total_bytes(), nodes_here * free_bytes())
@@ -231,8 +232,12 @@ class NodeSetup:
             yield f"{name}: up to {spec.agents} agents in each environment share the policy"
         num_envs = self.config.environment.num_envs
         is_given = requested.node.num_envs or self.host.num_envs or requested.environment.cores
-        if is_given or num_envs < requested.environment.num_envs:
+        if is_given or num_envs != requested.environment.num_envs:
             yield f"{name}: this node steps {num_envs} environment(s)"
+        if (steps := self.algorithm.steps_per_update) > 1:
+            yield f"{name}: each update makes {steps} optimiser steps, each on other environments"
+        if device_for(requested, spec) != requested.node.device:
+            yield "training on the CPU, because a GPU would be slower with this small network; --device cuda takes one"
         for line in describe_scaling(self.run_config, len(self.peers.hosts), num_envs):
             yield f"{name}: {line}"
         yield f"{name}: observations: {spec.observation()}; network: {self.algorithm.network.describe()}"
@@ -264,9 +269,7 @@ class NodeSetup:
 
     def _describe_plan(self) -> list[str]:
         """Returns the line of the machine's plan, followed by any advice on idle cores."""
-        machine = this_machine(self.requested)
-        if self.device.type != "cuda":
-            machine = machine._replace(gpus=0)
+        machine = this_machine(self.requested, torch.cuda.device_count() if self.device.type == "cuda" else 0)
         plan = MachinePlan(self._nodes_on_cores, self.plan, "")
         line = describe_plan(plan, machine, self.spec)
         if self.peers.rendezvous_client is not None and not self._has_own_allocation:

@@ -6,29 +6,38 @@ One update:
 2. Compute the returns R, by default n-step returns, and the advantages R - V.
 3. Make one optimiser step on ``a2c_loss`` over the whole rollout.
 
+With ``envs_per_step``, a node with many environments repeats 2 and 3 for each part of them. Later parts then come from
+an older policy, which V-trace corrects.
+
 Sources: Mnih et al. 2016 (arXiv 1602.01783), and PAAC of Clemente et al. 2017 (arXiv 1705.04862).
 """
 
+from collections.abc import Callable
 from dataclasses import replace
+from itertools import pairwise
 from typing import ClassVar, NamedTuple
 
+import numpy as np
 import torch
 from pydantic import Field
 from torch import Tensor
 
-from zpala.rl.learning.algorithm import Statistics
+from zpala.rl.learning.algorithm import Context, Statistics
 from zpala.rl.learning.executor import Fixed
-from zpala.rl.learning.hyperparameters import OptimizerName, ScalingRule, Schedule
+from zpala.rl.learning.hyperparameters import OptimizerName, ScalingRule, Schedule, value_at
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
 from zpala.rl.learning.policy_gradient_base import (
+    BEGINS,
+    LOG_PROBABILITIES,
+    STATES,
     PolicyGradient,
     PolicyGradientSettings,
     explained_variance,
     normalize_advantages,
 )
-from zpala.rl.learning.returns import ReturnInputs, discounts, lambda_returns, mean_weights
+from zpala.rl.learning.returns import ReturnInputs, discounts, lambda_returns, mean_weights, vtrace_returns
 from zpala.rl.models.distributions import LogProbsAndEntropy
-from zpala.rl.rollout import Rollout
+from zpala.rl.rollout import PerStep, Rollout
 
 # The entropy bonus fades out over this share of the maximal entropy, just below ``entropy_bonus_below``.
 FADE_WIDTH = 0.15
@@ -53,10 +62,32 @@ class A2CSettings(PolicyGradientSettings):
         description="Give the entropy bonus only while the entropy is below this share of its maximum, so that small "
         "advantages can move the policy. It fades out over the last 0.15. Continuous actions ignore it.",
     )
+    envs_per_step: int | None = Field(
+        None,
+        ge=1,
+        description="Number of environments in the batch of an optimiser step. A node with at least twice as many "
+        "makes several steps per rollout, each on other environments. By default, one step takes all.",
+    )
+
+    def steps_per_update(self, num_envs: int) -> int:
+        return max(1, num_envs // (self.envs_per_step or num_envs))
+
+
+class UpdateInputs(NamedTuple):
+    """The inputs of a whole update, besides the tensors that acting has left on the device; see ``ReturnInputs``."""
+
+    actions: Tensor
+    rewards: Tensor
+    terminated: Tensor
+    truncated: Tensor
+    valid: Tensor
+    final_values: Tensor | None
+    last_observations: Tensor  # [N, ...]
+    plan: Tensor  # see ``Optimizer.plan``
 
 
 class A2C(PolicyGradient):
-    """Advantage actor-critic, which makes one optimiser step per rollout.
+    """Advantage actor-critic, which learns from each transition once, by default in one optimiser step per rollout.
 
     Nodes average all parameters. Each node keeps its own optimiser state and random generator.
 
@@ -73,15 +104,69 @@ class A2C(PolicyGradient):
     Settings = A2CSettings
     settings: A2CSettings
 
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._lags = context.acts_ahead or context.steps_per_update > 1  # whether older parameters choose the actions
+        # ``update`` calls it after it has given the device its work, and before it waits for the results.
+        self.while_learning: Callable[[], None] = lambda: None
+
+    def per_step(self) -> dict[str, PerStep]:
+        """Adds the actions' log-probabilities, if the policy changes before it learns from them."""
+        return super().per_step() | ({LOG_PROBABILITIES: PerStep()} if self._lags else {})
+
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
-        """Makes one optimiser step from the whole rollout, unless it has no valid step."""
+        """Makes ``steps_per_update`` optimiser steps, unless the rollout has no valid step."""
         if not rollout.valid.any():
             return Statistics(True, {})
-        batch = self._batch(rollout)
-        results = self.executor.learn(self._gradient, batch, self._fixed(rollout)).tolist()
-        finite = apply_step(results, self.flat, self.optimizer, learning_rate)
+        if self._lags or self.executor.RECORDS:
+            results = self._update_on_device(rollout, learning_rate, progress)
+            finite = bool(np.isfinite(results[:2]).all())
+        else:  # On a CPU, this form can reuse the activations from acting, and can be compiled.
+            results = self.executor.learn(self._gradient, self._batch(rollout), self._fixed(rollout)).tolist()
+            finite = apply_step(results, self.flat, self.optimizer, learning_rate)
         _, grad_norm, *numbers = results
-        return Statistics(finite, dict(zip(self.STATISTICS, (*numbers, grad_norm), strict=True)))
+        named = {"approx_kl": numbers.pop()} if self._lags else {}
+        return Statistics(finite, dict(zip(self.STATISTICS, (*numbers, grad_norm), strict=True)) | named)
+
+    def _update_on_device(self, rollout: Rollout, learning_rate: float, progress: float) -> list[float]:
+        """Runs the update with a single wait for the device, and returns the means of the results of ``_gradient``."""
+        optimizer = self.optimizer
+        optimizer.catch_up()
+        self._entropy_coefficient.fill_(value_at(self.settings.entropy_coefficient, progress))
+        plan = optimizer.plan(min(self.steps_per_update, rollout.num_envs), learning_rate)
+        inputs = UpdateInputs(
+            self._draws(rollout),
+            self._take_rewards(rollout),
+            rollout.terminated,
+            rollout.truncated,
+            rollout.valid,
+            self._with_values(rollout).final_values if rollout.truncated.any() else None,
+            rollout.observations[-1],
+            plan,
+        )
+        results = self.executor.run(self._steps, inputs, self._fixed(rollout), optimizer.variant)
+        optimizer.count_planned(len(plan))
+        self.while_learning()
+        means: list[float] = results.tolist()
+        return means
+
+    def _steps(self, inputs: UpdateInputs, fixed: Fixed) -> Tensor:
+        """Makes the planned optimiser steps, each on other columns of the rollout."""
+        *cells, last_observations, plan = inputs
+        edges = [len(last_observations) * number // len(plan) for number in range(len(plan) + 1)]
+        results = []
+        for ahead, (start, stop) in enumerate(pairwise(edges)):
+            part = {name: tensor[:, start:stop] for name, tensor in fixed.items()}
+            last_states = None
+            if self.network.state_size:  # The first row of ``BEGINS`` has the ends of the last step.
+                last_states = torch.where(part[BEGINS][0].unsqueeze(-1), 0.0, part[STATES][-1])
+            bootstrap_values = self._values((last_observations[start:stop], last_states), {})
+            columns = [None if tensor is None else tensor[:, start:stop] for tensor in cells]
+            results.append(self._gradient(ReturnInputs._make([*columns, bootstrap_values]), part))
+            self.optimizer.planned_step(plan, ahead, is_finite=results[-1][:2].isfinite().all())
+        table = torch.stack(results)
+        # A NaN in a loss or a gradient must show. The explained variance has one whenever a part's returns are equal.
+        return torch.cat([table[:, :2].mean(0), table[:, 2:].nanmean(0)])
 
     def _gradient(self, batch: ReturnInputs, fixed: Fixed) -> Tensor:
         """Backpropagates A2C's loss into ``flat.gradients``, and returns loss, gradient norm and other statistics.
@@ -91,15 +176,18 @@ class A2C(PolicyGradient):
         settings = self.settings
         outputs, values = self._forward(fixed)
         evaluated = self.policy.evaluate(outputs, batch.actions.flatten(0, 1))
-        returns = lambda_returns(
-            batch.rewards,
-            discounts(batch.terminated, batch.truncated, settings.gamma),
-            values.detach().view_as(batch.rewards),
-            batch.final_values,
-            batch.bootstrap_values,
-            settings.gae_lambda,
-        ).flatten()
         valid = batch.valid.flatten()
+        discount = discounts(batch.terminated, batch.truncated, settings.gamma)
+        old_values = values.detach().view(batch.rewards.shape)
+        terms = batch.rewards, discount, old_values, batch.final_values, batch.bootstrap_values, settings.gae_lambda
+        divergence = []
+        if self._lags:
+            log_ratios = evaluated.log_probabilities.detach() - fixed[LOG_PROBABILITIES].flatten()
+            log_ratios = torch.where(valid, log_ratios, 0.0)
+            returns = vtrace_returns(*terms, log_ratios.view(batch.rewards.shape)).flatten()
+            divergence.append(torch.dot(log_ratios.expm1() - log_ratios, mean_weights(valid)))
+        else:
+            returns = lambda_returns(*terms).flatten()
         entropy_coefficient = self._entropy_coefficient
         if settings.entropy_bonus_below and (maxima := self.policy.max_entropies(outputs)) is not None:
             factor = entropy_bonus_factor(evaluated.entropies.detach(), maxima, valid, settings.entropy_bonus_below)
@@ -107,7 +195,7 @@ class A2C(PolicyGradient):
         loss = a2c_loss(evaluated, values, returns, valid, settings, entropy_coefficient)
         total = self._with_penalty(loss.total, outputs, returns - values.detach(), valid)
         explained = explained_variance(values.detach(), returns, valid)
-        statistics = (loss.policy, loss.value, loss.entropy, explained)
+        statistics = (loss.policy, loss.value, loss.entropy, explained, *divergence)
         return backward_and_clip(self.flat, total, self.max_grad_norm, statistics)
 
 

@@ -24,7 +24,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
-from zpala.rl.learning.executor import Executor
+from zpala.rl.learning.executor import Executor, Fixed
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.rl.learning.optimizers import Optimizer, apply_step, clip_gradient_norm
 from zpala.rl.learning.persistent_attributes import PersistentAttributes
@@ -101,6 +101,8 @@ class Context:
         executor: Speeds up the built-in algorithms with CUDA graphs or compiled code. None runs them eagerly.
         reuse_activations: Whether a built-in algorithm may reuse the activations from acting in its update.
         replay: A replay buffer backed by the experience log. With None, an ``OffPolicy`` creates its own buffer.
+        steps_per_update: The number of optimiser steps among which A2C divides a rollout's environments.
+        acts_ahead: Whether a copy of the algorithm acts during ``update``, so that rollouts come from older parameters.
     """
 
     network: Network
@@ -111,6 +113,8 @@ class Context:
     executor: Executor | None = None
     reuse_activations: bool = False
     replay: ReplayBuffer | None = None
+    steps_per_update: int = 1
+    acts_ahead: bool = False
 
 
 class Algorithm(ABC):
@@ -177,9 +181,7 @@ class Algorithm(ABC):
         self.run_state = PersistentAttributes(self)
         self.node_state = PersistentAttributes(self)
         self._reuse_activations = context.reuse_activations
-        # On a GPU, ``_observation`` collects its copies here, so that learning needn't copy again.
-        self._device_observations: Tensor | None = None
-        self._copied_rollout: Rollout | None = None  # the rollout that those copies come from
+        self.steps_per_update = context.steps_per_update
         self._target: TargetNetwork | None = None
 
     def keep(self, name: str, *, per_node: bool = False) -> None:
@@ -325,21 +327,21 @@ class Algorithm(ABC):
         observation = rollout.observations[t, start:stop]
         if self.device.type == "cpu":
             return observation
-        self._copied_rollout = rollout
-        copies = self._device_observations
-        if copies is None or copies.shape != rollout.observations.shape:
+        if rollout.device_observations is None:
             with torch.inference_mode(False):  # autograd needs the copies in ``update``
-                copies = torch.empty_like(rollout.observations, device=self.device)
-            self._device_observations = copies
-        return copies[t, start:stop].copy_(observation, non_blocking=True)
+                rollout.device_observations = torch.empty_like(rollout.observations[:-1], device=self.device)
+        return rollout.device_observations[t, start:stop].copy_(observation, non_blocking=True)
 
     def _rollout_observations(self, rollout: Rollout) -> Tensor:
         """Returns the observations [T, N, ...] from which actions were chosen, on the device."""
         if self.device.type == "cpu":
             return rollout.observations[:-1]
-        if self._device_observations is not None and self._copied_rollout is rollout:
-            return self._device_observations[:-1]
+        if rollout.device_observations is not None:
+            return rollout.device_observations
         return self.executor.hold("observations", rollout.observations[:-1])
+
+    def _observe(self, inputs: tuple[Tensor], fixed: Fixed) -> None:
+        self.network.inputs.collect(fixed["observations"].flatten(0, 1), inputs[0])
 
     def _to_device(self, tensor: Tensor) -> Tensor:
         return tensor.to(self.device, non_blocking=True)
@@ -375,8 +377,12 @@ def learn_from(algorithm: Algorithm, rollout: Rollout, learning_rate: float, pro
 
 
 def _update_normalizer(algorithm: Algorithm, rollout: Rollout) -> None:
-    observations = rollout.observations[:-1].flatten(0, 1).to(algorithm.device, non_blocking=True)
-    # This blocking copy also waits for the asynchronous copy above. That is necessary because the actors will
-    # soon overwrite the rollout.
-    is_new = (rollout.valid & ~rollout.reused).flatten().to(algorithm.device)
-    algorithm.network.inputs.observe(observations, is_new)
+    preprocessor = algorithm.network.inputs
+    is_new = (rollout.valid & ~rollout.reused).flatten()
+    if rollout.device_observations is None:  # This copy blocks, because the actors will soon overwrite the rollout.
+        preprocessor.observe(rollout.observations[:-1].flatten(0, 1).to(algorithm.device), is_new.to(algorithm.device))
+        return
+    variant = preprocessor.limit, preprocessor.is_learning
+    fixed = {"observations": rollout.device_observations}
+    algorithm.executor.run(algorithm._observe, (is_new,), fixed, variant)  # noqa: SLF001 - see the class
+    preprocessor.count(len(is_new))

@@ -7,14 +7,15 @@ run them. So a function is recorded once for each shape of its inputs:
 2. It is recorded, which computes nothing. If that fails, the reason is logged, and it runs eagerly from then on.
 3. Later calls copy their inputs into the graph's buffers, and replay the graph.
 
-All graphs share their memory, so a result is valid only until the next replay. The source is
-PyTorch's page "CUDA semantics", section "CUDA Graphs".
+All graphs of an executor share their memory, so a result is valid only until its next replay. Graphs
+that run at the same time need separate executors. The source is PyTorch's page "CUDA semantics",
+section "CUDA Graphs".
 """
 
 import gc
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -103,6 +104,8 @@ class GraphExecutor(Executor):
     ``learning()`` returns the slices of the trainable parameters. When these change, the graphs are recorded again.
     """
 
+    RECORDS = True
+
     def __init__(self, recorder: CudaRecorder, learning: Callable[[], Sequence[slice]] = lambda: ()) -> None:
         super().__init__(recorder.device)
         self._learning = learning
@@ -114,12 +117,12 @@ class GraphExecutor(Executor):
         self._held: dict[str, Tensor] = {}
 
     def run[Inputs: Arguments, Outputs](
-        self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed
+        self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed, variant: Hashable = None
     ) -> Outputs:
         name = function.__qualname__
         recording = None
         if name not in self.refused:
-            recording = self._get_or_create_recording(name, function, inputs, fixed)
+            recording = self._get_or_create_recording(name, function, inputs, fixed, variant)
         if recording is None:
             return super().run(function, inputs, fixed)
         recording.copy_inputs(inputs)
@@ -149,11 +152,11 @@ class GraphExecutor(Executor):
         return held.copy_(tensor, non_blocking=True)
 
     def _get_or_create_recording(
-        self, name: str, function: Recordable[Any, Any], inputs: Arguments, fixed: Fixed
+        self, name: str, function: Recordable[Any, Any], inputs: Arguments, fixed: Fixed, variant: Hashable
     ) -> _Recording | None:
         """Returns the cached ``_Recording`` for these input shapes, or None if the function has too many shapes."""
         shapes = self._recordings.setdefault(name, {})
-        key = (*_key(inputs, fixed), *((part.start, part.stop) for part in self._learning()))
+        key = (variant, *_key(inputs, fixed), *((part.start, part.stop) for part in self._learning()))
         if key not in shapes and len(shapes) < SHAPES_MAX:
             shapes[key] = _Recording(function, inputs, fixed, self._device)
         elif key not in shapes and name not in self._at_shape_limit:

@@ -1,7 +1,7 @@
 """Runs an algorithm's forward and backward passes, through an interface that allows CUDA graphs and compilation."""
 
-from collections.abc import Callable, Mapping
-from typing import Any, cast
+from collections.abc import Callable, Hashable, Mapping
+from typing import Any, ClassVar, cast
 
 import torch
 from torch import Tensor
@@ -25,21 +25,23 @@ class Executor:
     * It draws no random numbers, reads no tensor's value in Python, and has no shape that depends
       on such a value.
 
-    Algorithms do everything else outside these functions. Examples are the values of truncated
-    episodes, and the optimiser step, which first needs to know that the gradient is finite.
+    Algorithms do everything else outside these functions, such as the values of truncated episodes.
     """
+
+    RECORDS: ClassVar[bool] = False  # whether ``run`` replays CUDA graphs
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self.acting_batches_vary = False  # whether ``act`` gets batches of many different sizes
 
     def run[Inputs: Arguments, Outputs](
-        self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed
+        self, function: Recordable[Inputs, Outputs], inputs: Inputs, fixed: Fixed, variant: Hashable = None
     ) -> Outputs:
         """Returns ``function(inputs, fixed)``, which is valid until the executor is used again.
 
         ``inputs`` are tensors on any device, or None, and are copied. The ``fixed`` tensors are on the device already,
-        and are not copied. If one of those changes its address, a CUDA graph is recorded again.
+        and are not copied. If one of those changes its address, a CUDA graph is recorded again. So it is for each
+        ``variant``, which stands for the Python values that decide which operations the function runs.
         """
         moved = [None if tensor is None else tensor.to(self._device, non_blocking=True) for tensor in inputs]
         return function(same_tuple_type(inputs, moved), fixed)

@@ -3,11 +3,14 @@
 With one flat vector, an optimiser step needs only a few in-place kernels for the whole network.
 Padding in the vector has the gradient 0, and so stays 0. Frozen parameters and their optimiser
 state don't change.
+
+``Optimizer.step`` passes the learning rate and the step's number as Python numbers. ``Optimizer.planned_step`` passes
+them as tensors, so that a CUDA graph can record it. Both run the same ``_update``.
 """
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import ClassVar, NamedTuple
@@ -24,6 +27,16 @@ class _Group:
     span: slice
     lr_factor: float
     period: int
+
+
+class _Step(NamedTuple):
+    """The numbers for one optimiser step on one slice of the flat vector. Tensors are f32 scalars on the device."""
+
+    index: int  # the slice's earlier steps. It may decide which operations run, as far as ``Optimizer.variant`` says.
+    number: float | Tensor  # index + 1, for arithmetic
+    lr: float | Tensor
+    warm_up: float | Tensor  # the factor of ``lr`` in the first steps
+    least_damping: float | Tensor  # 1 / ``Optimizer.lr_multiplier``
 
 
 class Optimizer(ABC):
@@ -48,6 +61,7 @@ class Optimizer(ABC):
     """
 
     MOMENTUM: ClassVar[float] = 0.0
+    WARM_UP: ClassVar[int] = 1  # The learning rate rises linearly over this number of steps.
 
     def __init__(self, settings: AlgorithmSettings, flat: FlatParameters) -> None:
         self.steps = 0
@@ -59,6 +73,7 @@ class Optimizer(ABC):
         self._epsilon = settings.optimizer_epsilon
         self._flat = flat
         self._groups: list[_Group] = []
+        self._delay_buffer: Tensor | None = None  # It is kept, because CUDA graphs have its address.
 
     def add_group(self, span: slice, *, lr_factor: float = 1.0, period: int = 1) -> _Group:
         """Gives some parameters their own learning rate, or delays their updates.
@@ -83,7 +98,9 @@ class Optimizer(ABC):
             self._add_delayed_step(self._flat.parameters)
             self.delayed_step = None
         elif self.delayed_step is None:
-            self.delayed_step = torch.zeros_like(self._flat.parameters)
+            if self._delay_buffer is None:
+                self._delay_buffer = torch.empty_like(self._flat.parameters)
+            self.delayed_step = self._delay_buffer.zero_()
 
     @torch.no_grad()
     def _add_delayed_step(self, parameters: Tensor) -> None:
@@ -100,23 +117,66 @@ class Optimizer(ABC):
         """
         if self.max_grad_norm is not None and not is_clipped:
             clip_gradient_norm(gradients, self.max_grad_norm)
-        self._add_delayed_step(parameters)
-        target = parameters if self.delayed_step is None else self.delayed_step
-        for part, number, lr_factor in self._parts_to_update():
-            self._update(target[part], gradients[part], part, number, lr * lr_factor)
+        self._apply(parameters, gradients, _Step(self.steps, *self._numbers(self.steps, lr)))
+        self._count_step()
+
+    # Steps that a CUDA graph can record: ``plan``, ``planned_step`` for each row, and ``count_planned``.
+
+    def plan(self, count: int, lr: float) -> Tensor:
+        """Returns a table on the CPU with a row of numbers for each of the next ``count`` steps."""
+        rows = [self._numbers(self.steps + ahead, lr) for ahead in range(count)]
+        return torch.tensor(rows, dtype=torch.float32, device="cpu")
+
+    @property
+    def variant(self) -> Hashable:
+        """A key for CUDA graphs: planned steps run the same operations whenever it is equal."""
+        return self.delayed_step is None
+
+    @torch.no_grad()
+    def planned_step(self, plan: Tensor, ahead: int, is_finite: Tensor) -> None:
+        """Makes step ``ahead`` of the ``plan``, which is on the device, with the network's clipped gradients.
+
+        It neither waits for the device nor changes any Python value. Unless the bool scalar ``is_finite`` is true, the
+        gradients and the learning rate count as 0.
+        """
+        number, lr, *others = plan[ahead].unbind()
+        gradients = torch.where(is_finite, self._flat.gradients, 0.0)
+        self._apply(self._flat.parameters, gradients, _Step(self.steps + ahead, number, lr * is_finite, *others))
+
+    def count_planned(self, count: int) -> None:
+        """Counts ``count`` planned steps, and calls the hooks for each."""
+        for _ in range(count):
+            self._count_step()
+
+    def catch_up(self) -> None:  # noqa: B027 - optional
+        """Does the work that the planned steps so far have left out, because a graph can't record it."""
+
+    def _numbers(self, index: int, lr: float) -> tuple[float, float, float, float]:
+        return index + 1, lr, min(1.0, (index + 1) / self.WARM_UP), 1.0 / self.lr_multiplier
+
+    def _count_step(self) -> None:
         self.steps += 1
         for hook in self.hooks:
             hook()
 
+    def _apply(self, parameters: Tensor, gradients: Tensor, step: _Step) -> None:
+        self._add_delayed_step(parameters)
+        target = parameters if self.delayed_step is None else self.delayed_step
+        for part, period, lr_factor in self._parts():
+            own = step if lr_factor == 1.0 else step._replace(lr=step.lr * lr_factor)
+            if period > 1:
+                index = step.index // period
+                number, _, warm_up, _ = self._numbers(index, 0.0)
+                own = own._replace(index=index, number=number, warm_up=warm_up)
+            if step.index % period == 0:
+                self._update(target[part], gradients[part], part, own)
+
     @abstractmethod
-    def _update(self, parameters: Tensor, gradients: Tensor, part: slice, number: int, lr: float) -> None:
-        """Adds a step to ``parameters``, the slice ``part`` of the flat vector or of ``delayed_step``.
+    def _update(self, parameters: Tensor, gradients: Tensor, part: slice, step: _Step) -> None:
+        """Adds a step to ``parameters``, the slice ``part`` of the flat vector or of ``delayed_step``."""
 
-        ``number`` counts the updates of this slice, from 1.
-        """
-
-    def _parts_to_update(self) -> Iterator[tuple[slice, int, float]]:
-        """Yields each parameter slice that this step updates, with its update count (from 1) and its ``lr_factor``."""
+    def _parts(self) -> Iterator[tuple[slice, int, float]]:
+        """Yields the slices of the trainable parameters, each with its ``period`` and its ``lr_factor``."""
         edges = {edge for group in self._groups for edge in (group.span.start, group.span.stop)}
         for part in self._flat.learning():
             inner = sorted(edge for edge in edges if part.start < edge < part.stop)
@@ -127,8 +187,7 @@ class Optimizer(ABC):
                     if group.span.start <= start < group.span.stop:
                         lr_factor *= group.lr_factor
                         period *= group.period
-                if self.steps % period == 0:
-                    yield slice(start, stop), self.steps // period + 1, lr_factor
+                yield slice(start, stop), period, lr_factor
 
 
 class RMSprop(Optimizer):
@@ -150,14 +209,14 @@ class RMSprop(Optimizer):
         initial = settings.initial_square_average if self._like_tensorflow else 0.0
         self.state["square_average"] = torch.full_like(flat.parameters, initial)
 
-    def _update(self, parameters: Tensor, gradients: Tensor, part: slice, number: int, lr: float) -> None:
+    def _update(self, parameters: Tensor, gradients: Tensor, part: slice, step: _Step) -> None:
         square_average = self.state["square_average"][part]
         square_average.mul_(self.ALPHA).addcmul_(gradients, gradients, value=1.0 - self.ALPHA)
         if self._like_tensorflow:
             root = (square_average + self._epsilon).sqrt_()
         else:
             root = square_average.sqrt().add_(self._epsilon)
-        parameters.addcdiv_(gradients, root, value=-lr)
+        parameters.addcdiv_(gradients * step.lr, root, value=-1.0)
 
 
 class Adam(Optimizer):
@@ -177,9 +236,10 @@ class Adam(Optimizer):
         self.state["second_moment"] = torch.zeros_like(flat.parameters)
         self._number = flat.parameters.new_zeros(())  # The kernel reads it from a tensor.
 
-    def _update(self, parameters: Tensor, gradients: Tensor, part: slice, number: int, lr: float) -> None:
+    def _update(self, parameters: Tensor, gradients: Tensor, part: slice, step: _Step) -> None:
         first = self.state["first_moment"][part]
         second = self.state["second_moment"][part]
+        number = step.number if isinstance(step.number, Tensor) else self._number.fill_(step.number)
         try:
             torch._fused_adam_(
                 [parameters],
@@ -187,8 +247,8 @@ class Adam(Optimizer):
                 [first],
                 [second],
                 [],
-                [self._number.fill_(number)],
-                lr=lr,
+                [number],
+                lr=step.lr,
                 beta1=self.MOMENTUM,
                 beta2=self.BETA2,
                 eps=self._epsilon,
@@ -200,7 +260,7 @@ class Adam(Optimizer):
             first.lerp_(gradients, 1.0 - self.MOMENTUM)
             second.lerp_(gradients.square(), 1.0 - self.BETA2)
             root = (second / (1.0 - self.BETA2**number)).sqrt_().add_(self._epsilon)
-            parameters.addcdiv_(first, root, value=-lr / (1.0 - self.MOMENTUM**number))
+            parameters.addcdiv_(first * (step.lr / (1.0 - self.MOMENTUM**number)), root, value=-1.0)
 
 
 class _Matrix(NamedTuple):
@@ -229,6 +289,9 @@ class Soap(Adam):
     Equally long steps along a few strong directions cause most of the noise in a layer's outputs. So these directions
     get less of an ``lr_multiplier`` above 1; see ``_damping``. The paper has no such damping.
 
+    ``step`` improves all bases in every ``BASIS_PERIOD``-th step. After planned steps, ``catch_up`` does it, and the
+    layers take turns, so that no single update has to wait for all of them.
+
     Library implementations of SOAP rotate both sides, which costs several times as much. They also create their state
     lazily, in the first step. A node needs the state in flat vectors before then, to load a peer's state.
     """
@@ -255,8 +318,28 @@ class Soap(Adam):
         # These are reused in every step, because short updates spend much of their time here.
         self._rotated = torch.zeros_like(flat.parameters)
         self._changes = torch.zeros_like(flat.parameters)
+        self._due: set[int] = set()  # the indices of the matrices whose bases ``catch_up`` will improve
 
-    def _update(self, parameters: Tensor, gradients: Tensor, part: slice, number: int, lr: float) -> None:
+    @property
+    def variant(self) -> Hashable:
+        return super().variant, self.steps % self.COVARIANCE_PERIOD, self.lr_multiplier > 1.0
+
+    def count_planned(self, count: int) -> None:
+        for index in range(self.steps, self.steps + count):
+            for turn in range(len(self._matrices)):
+                if index == 0 or index % self.BASIS_PERIOD == turn * self.BASIS_PERIOD // len(self._matrices):
+                    self._due.add(turn)
+        super().count_planned(count)
+
+    @torch.no_grad()
+    def catch_up(self) -> None:
+        while self._due:
+            matrix = self._matrices[self._due.pop()]
+            if any(part.start <= matrix.offset < part.stop for part in self._flat.learning()):
+                self._improve_basis(matrix)
+
+    def _update(self, parameters: Tensor, gradients: Tensor, part: slice, step: _Step) -> None:
+        is_planned = isinstance(step.lr, Tensor)
         matrices = [matrix for matrix in self._matrices if part.start <= matrix.offset < part.stop]
         plain_spans = list(self._spans_between(matrices, part))
         rotated = self._rotated[part]
@@ -264,29 +347,29 @@ class Soap(Adam):
             rotated[span] = gradients[span]
         for matrix in matrices:
             gradient = matrix.of(gradients, part.start)
-            if (number - 1) % self.COVARIANCE_PERIOD == 0:
+            if step.index % self.COVARIANCE_PERIOD == 0:
                 matrix.covariance.addmm_(gradient.T, gradient, beta=self.BETA2)
-            if (number - 1) % self.BASIS_PERIOD == 0:
+            if step.index % self.BASIS_PERIOD == 0 and not is_planned:
                 self._improve_basis(matrix)
             torch.mm(gradient, matrix.basis, out=matrix.of(rotated, part.start))
         changes = self._changes[part].zero_()
-        super()._update(changes, rotated, part, number, lr * min(1.0, number / self.WARM_UP))
+        super()._update(changes, rotated, part, step._replace(lr=step.lr * step.warm_up))
         for matrix in matrices:
             change = matrix.of(changes, part.start)
             if self.lr_multiplier > 1.0:
-                change.mul_(self._damping(matrix))
+                change.mul_(self._damping(matrix, step.least_damping))
             matrix.of(parameters, part.start).addmm_(change, matrix.basis.T)
         for span in plain_spans:
             parameters[span].add_(changes[span])
 
-    def _damping(self, matrix: _Matrix) -> Tensor:
+    def _damping(self, matrix: _Matrix, least: float | Tensor) -> Tensor:
         """Returns the factors f32[inputs] with which steps along all strong directions change the outputs equally.
 
         A direction's second moment is about proportional to the mean square of the inputs along it. No factor is below
-        1 / ``lr_multiplier``, so that no direction learns more slowly than with one node.
+        ``least``, so that no direction learns more slowly than with one node.
         """
         strengths = matrix.of(self.state["second_moment"]).mean(0).add_(1e-30)
-        return (self.DAMPED_ABOVE * strengths.mean() / strengths).sqrt_().clamp_(1.0 / self.lr_multiplier, 1.0)
+        return (self.DAMPED_ABOVE * strengths.mean() / strengths).sqrt_().clamp_(min=least).clamp_(max=1.0)
 
     @staticmethod
     def _spans_between(matrices: Sequence[_Matrix], part: slice) -> Iterator[slice]:

@@ -9,6 +9,7 @@ step of the sequence.
 import math
 from functools import cached_property
 from typing import NamedTuple, cast
+from weakref import WeakKeyDictionary
 
 import torch
 from pydantic import Field
@@ -96,7 +97,7 @@ class PolicyGradient(Algorithm):
             for module in self.network.critic_modules():
                 self.optimizer.add_group(self.flat.span(module), lr_factor=settings.critic_lr_factor)
         self._entropy_coefficient = torch.zeros((), dtype=torch.float32, device=self.device)
-        self._noise = torch.empty(0)
+        self._noise: WeakKeyDictionary[Rollout, Tensor] = WeakKeyDictionary()  # Two rollouts may be under way.
         self._evaluation_state: Tensor | None = None  # f32[B, S], the LSTM's state in ``choose``
         self._reward_squares = 0.0  # the sum of the squared rewards so far
         self._reward_count = 0
@@ -116,7 +117,7 @@ class PolicyGradient(Algorithm):
 
     def begin(self, rollout: Rollout, progress: float) -> None:
         """Draws a rollout's noise at once, so that actions don't depend on how they are batched."""
-        self._noise = self.policy.noise(rollout.valid.shape, self.generator, self.device)
+        self._noise[rollout] = self.policy.noise(rollout.valid.shape, self.generator, self.device)
         self._entropy_coefficient.fill_(value_at(self.settings.entropy_coefficient, progress))
 
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
@@ -133,7 +134,7 @@ class PolicyGradient(Algorithm):
                 state = torch.where(begins.unsqueeze(-1), 0.0, previous_state)
                 rollout.extra[STATES_BEFORE][cells] = state
             observation = self._observation(rollout, t, start, stop)
-            inputs = ActInputs(observation, self._noise[cells], begins, state)
+            inputs = ActInputs(observation, self._noise[rollout][cells], begins, state)
             actions, *stored = self.executor.act(self._act, inputs, {})
             for name, tensor in zip(self._stored_names, stored, strict=True):
                 rollout.extra[name][cells] = tensor
@@ -178,19 +179,24 @@ class PolicyGradient(Algorithm):
         return self.policy.actions(draws), *(results[name] for name in self._stored_names)
 
     def _batch(self, rollout: Rollout) -> ReturnInputs:
+        return self._with_values(rollout)._replace(actions=self._draws(rollout), rewards=self._take_rewards(rollout))
+
+    def _with_values(self, rollout: Rollout) -> ReturnInputs:
         states = last_states = None
         if self.network.state_size:
             states = rollout.extra[STATES]
             # Where an episode has ended, the bootstrap value is not used.
             ended = self._to_device(_ends_sequence(rollout, -1))
             last_states = torch.where(ended.unsqueeze(-1), 0.0, states[-1])
-        batch = batch_of(rollout, self, self._values, states, last_states)
-        if self.settings.scale_rewards:
-            batch = batch._replace(rewards=self._scale_rewards(rollout))
-        return batch._replace(actions=rollout.extra[DRAWS]) if self.policy.latent else batch
+        return batch_of(rollout, self, self._values, states, last_states)
 
-    def _scale_rewards(self, rollout: Rollout) -> Tensor:
-        """Updates the running root mean square with the rollout's new rewards, and returns all its rewards scaled."""
+    def _draws(self, rollout: Rollout) -> Tensor:
+        return rollout.extra[DRAWS] if self.policy.latent else rollout.actions
+
+    def _take_rewards(self, rollout: Rollout) -> Tensor:
+        """Returns the rewards to learn from. With ``scale_rewards``, it first adds the new ones to their scale."""
+        if not self.settings.scale_rewards:
+            return rollout.rewards
         new_rewards = rollout.rewards[rollout.valid & ~rollout.reused].double()
         self._reward_squares += new_rewards.square().sum().item()
         self._reward_count += len(new_rewards)

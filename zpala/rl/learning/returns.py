@@ -107,6 +107,32 @@ def lambda_returns(
         )
 
 
+def vtrace_returns(
+    rewards: Tensor,
+    discount: Discounts,
+    values: Tensor,
+    final_values: Tensor | None,
+    bootstrap_values: Tensor,
+    gae_lambda: float,
+    log_ratios: Tensor,
+) -> Tensor:
+    """Computes the lambda returns for actions that an older policy has chosen.
+
+        R_t - V_t = rho_t (delta_t + through_t lambda (R_{t+1} - V_{t+1}))
+        rho_t = min(1, pi(a_t | s_t) / pi_old(a_t | s_t))
+
+    The source is V-trace (Espeholt et al. 2018, arXiv 1802.01561, remarks 1 and 2). ``log_ratios`` f32[T, N] are the
+    logarithms of the unclipped ratios. If all are 0, the result equals that of ``lambda_returns``, which describes the
+    other tensors.
+    """
+    with torch.no_grad():
+        rho = log_ratios.clamp(max=0.0).exp()
+        next_values = torch.cat([values[1:], bootstrap_values.unsqueeze(0)])
+        deltas = torch.addcmul(rewards - values, discount.through, next_values)
+        traces = Discounts(gae_lambda * rho * discount.through, rho * discount.final)
+        return values + n_step_returns(rho * deltas, traces, final_values, torch.zeros_like(bootstrap_values))
+
+
 def batch_of(
     rollout: Rollout,
     algorithm: Algorithm,

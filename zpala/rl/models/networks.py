@@ -93,8 +93,22 @@ class Preprocessor(nn.Module):
 
     def observe(self, observation: Tensor, valid: Tensor) -> None:
         """Adds the observations [B, ...] where ``valid`` bool[B] is true to any normaliser."""
+        self.collect(observation, valid)
+        self.count(len(valid))
+
+    def collect(self, observation: Tensor, valid: Tensor) -> None:
+        """Runs the part of ``observe`` that a CUDA graph can record. It depends on ``limit`` and ``is_learning``."""
         if self.normalizer is not None:
-            self.normalizer.observe(self._split(observation)[0], valid, self.limit)
+            self.normalizer.collect(self._split(observation)[0], valid, self.limit)
+
+    def count(self, observations: int) -> None:
+        """Runs the rest of ``observe``, after ``collect`` has had this number of observations."""
+        if isinstance(self.normalizer, Normalizer):
+            self.normalizer.count(observations)
+
+    @property
+    def is_learning(self) -> bool:
+        return self.normalizer is not None and not self.normalizer.fixed
 
     def legal(self, outputs: Tensor, observation: Tensor) -> Tensor:
         """Returns logits or Q-values f32[B, A], with -1e30 (``ILLEGAL``) for actions that the action mask forbids."""

@@ -42,7 +42,7 @@ class Normalizer(nn.Module):
     """Computes (x - mean) / std for every element of an observation, clipped to +-10.
 
     VecNormalize of OpenAI baselines and of stable-baselines3 does the same. Elements that never
-    vary become 0. Before the first ``observe``, the result is x - origin, clipped to +-1.
+    vary become 0. Before the first ``count``, the result is x - origin, clipped to +-1.
 
     ``weight``, ``total`` and ``squares`` are the weighted sums of 1, x - origin and (x - origin)^2.
     They are divided by ``HORIZON``, so that they are about as large as other parameters. An
@@ -99,8 +99,8 @@ class Normalizer(nn.Module):
         self.origin.copy_(x.cpu().median(0).values)  # CUDA has no deterministic kernel for it.
 
     @torch.no_grad()
-    def observe(self, x: Tensor, valid: Tensor, limit: float = math.inf) -> None:
-        """Adds the observations ``x`` f32[B, D] where ``valid`` to the statistics, which are updated in batches.
+    def collect(self, x: Tensor, valid: Tensor, limit: float = math.inf) -> None:
+        """Collects the observations ``x`` f32[B, D] where ``valid``. Call ``count`` afterwards.
 
         Extreme values whose size exceeds ``limit`` never count as new states.
         """
@@ -109,7 +109,13 @@ class Normalizer(nn.Module):
         valid_count = valid.sum().double().unsqueeze(0)
         x = torch.where(valid.unsqueeze(-1), self._distances(x, valid, valid_count, limit), 0.0)
         self._collected += torch.cat([valid_count, x.sum(0), x.square().sum(0)])
-        self._collected_count += len(valid)
+
+    @torch.no_grad()
+    def count(self, observations: int) -> None:
+        """Counts the B observations of the last ``collect``, and updates the statistics if there are enough."""
+        if self.fixed:
+            return
+        self._collected_count += observations
         if self._collected_count < min(COLLECTED_MAX, self._added_count // 100):
             return
         count = self._collected[0]
@@ -169,10 +175,10 @@ class BackgroundSubtraction(ImageScaling):
         return x.sub_(mean.permute(2, 0, 1)).mul_(self.GAIN * factor)
 
     def start(self, images: Tensor) -> None:
-        self.observe(images, images.new_ones(len(images), dtype=torch.bool))
+        self.collect(images, images.new_ones(len(images), dtype=torch.bool))
 
     @torch.no_grad()
-    def observe(self, images: Tensor, valid: Tensor, limit: float = math.inf) -> None:
+    def collect(self, images: Tensor, valid: Tensor, limit: float = math.inf) -> None:
         """Adds the ``images`` [B, C, H, W] where ``valid`` to the mean, with their pixels clipped to +-``limit``."""
         if not self.fixed:
             stride = math.ceil(len(images) / self.SAMPLES) | 1  # An even stride would miss environments.
