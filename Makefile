@@ -27,11 +27,9 @@ test-all: test
 	$(PYTEST) -n 3 -m slow
 	$(BIN)/python -m tests.release.wheel
 
-# All checks that need a real GPU, and a node's speed on it. Without a GPU that works, the first line fails and says why.
+# The checks that need a real GPU, a node's speed on it, and its time to learn Pong. It writes build/gpu.json.
 test-gpu: $(CHECKS)
-	$(BIN)/pytest -m cuda
-	$(BIN)/python -m tests.soak.cuda --checks-only --limit inf
-	$(BIN)/zpala bench examples/pong.toml --device cuda $(RUN_OPTIONS)
+	$(BIN)/python -m tests.benchmarks.gpu $(RUN_OPTIONS)
 
 # The wheel with the lowest versions that pyproject.toml allows. This downloads another PyTorch.
 release-check: $(CHECKS)

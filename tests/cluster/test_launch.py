@@ -170,7 +170,7 @@ def test_a_launch_in_a_program_that_prints_only_ascii(tmp_path: Path) -> None:
 
 
 def pretend_cores(monkeypatch: pytest.MonkeyPatch, cores: int) -> None:
-    monkeypatch.setattr(local_planner, "this_machine", lambda config: Machine(cores, 0, 10**12))
+    monkeypatch.setattr(local_planner, "this_machine", lambda config, gpus: Machine(cores, 0, 10**12))
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import zpala
-from tests.end_to_end.processes import ZPALA, Process, Processes, log_of, vector
+from tests.end_to_end.processes import ZPALA, Process, Processes, column, log_of, vector
 from tests.environments import tank
 from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
@@ -23,14 +23,14 @@ pytestmark = pytest.mark.slow
 
 @dataclass
 class Gpu:
-    """Runs nodes that find a GPU by themselves."""
+    """Runs nodes on a GPU."""
 
     processes: Processes
     command: tuple[str, ...]
 
-    def train(self, hosts: Path, options: str, *, replays: bool = True) -> Process:
+    def train(self, hosts: Path, options: str, *, replays: bool = True, device: str = "cuda") -> Process:
         """Runs a node to its end, and checks that it has used the GPU."""
-        node = self.processes("node", "--peers", hosts, *options.split(), command=self.command)
+        node = self.processes("node", "--peers", hosts, "--device", device, *options.split(), command=self.command)
         assert node.end() == ExitCode.FINISHED, node.text
         assert ", cuda:0, " in node.text
         assert "without a CUDA graph" not in node.text
@@ -71,17 +71,28 @@ if "ZPALA_TEST_FROZEN" in os.environ:
 """
 
 
-def test_a2c_plays_atari_with_two_actors_and_averages_with_a_peer_on_the_cpu(gpu: Gpu, processes: Processes) -> None:
+def test_pala_finds_the_gpu_averages_with_a_peer_on_the_cpu_and_resumes(gpu: Gpu, processes: Processes) -> None:
     (processes.folder / "until.py").write_text(UNTIL_AVERAGED)
     hosts = processes.hosts(2)
     options = (
-        "--preset pala --set node.num_envs=2 --set algorithm.num_steps=3 --callback until.py:Stop --run-dir run "
+        "--env ALE/Breakout-v5 --set algorithm.envs_per_step=2 --set algorithm.num_steps=3 --run-dir run "
+        "--callback until.py:Stop "
         f"--set run.log_interval_s=0.1 --set gossip.start_timeout_s={LIMIT_S} --set gossip.max_staleness=2"
     )
     peer = processes(
-        "node", "--peers", hosts, *options.split(), "--name", "n1", "--device", "cpu", ZPALA_TEST_FROZEN="1"
+        "node",
+        "--peers",
+        hosts,
+        *options.split(),
+        "--name",
+        "n1",
+        "--device",
+        "cpu",
+        "--set",
+        "node.num_envs=2",
+        ZPALA_TEST_FROZEN="1",
     )
-    node = gpu.train(hosts, f"{options} --name n0")
+    node = gpu.train(hosts, f"{options} --name n0 --set node.num_envs=4", device="auto")
     assert peer.end() == ExitCode.FINISHED, peer.text
     assert "actors: 2" in node.text
     assert "actors: 1" in peer.text
@@ -89,6 +100,13 @@ def test_a2c_plays_atari_with_two_actors_and_averages_with_a_peer_on_the_cpu(gpu
     model = load_checkpoint(processes.folder / "run/nodes/n1").model
     (bias,) = (model[name] for name in model if name.endswith("value.bias"))
     assert abs(bias.item()) > 1e-12, "it begins at 0, and the peer's own learning rate can't move it"
+    own = processes.folder / "run/nodes/n0"
+    assert 1 <= max(column(own, "batch/policy_lag_max")) <= 3
+    before = load_checkpoint(own)
+    budget = f"--total-env-steps {before.summary.cluster_env_steps + 200}"
+    alone = options.replace("--callback until.py:Stop", "--set gossip.wait_for=1")
+    assert "resuming from" in gpu.train(hosts, f"{alone} --name n0 --set node.num_envs=4 --resume auto {budget}").text
+    assert load_checkpoint(own).state["optimizer_steps"] > before.state["optimizer_steps"]
 
 
 def test_ppo_learns_from_workers_and_a_controller(gpu: Gpu, processes: Processes) -> None:
@@ -137,5 +155,5 @@ def test_simulators_without_workers_step_in_one_thread(gpu: Gpu, processes: Proc
 
 
 def test_the_node_of_any_other_test_sees_no_gpu_and_says_so(processes: Processes) -> None:
-    node = processes.node(processes.hosts(1))
+    node = processes("node", "--peers", processes.hosts(1), "--env", "ALE/Pong-v5", "--num-envs", 1)
     node.wait_for("training on the CPU, because PyTorch (finds 0 CUDA|.* without CUDA)")

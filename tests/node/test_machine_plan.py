@@ -13,7 +13,7 @@ from zpala.config.precedence import load_config
 from zpala.environments.settings import SimulatorProfile
 from zpala.node.setup import preflight
 from zpala.node.setup.build import create_algorithm
-from zpala.node.setup.machine_facts import learning_of, this_machine
+from zpala.node.setup.machine_facts import device_for, learning_of, this_machine
 from zpala.node.setup.machine_plan import (
     Learning,
     Machine,
@@ -56,7 +56,7 @@ MACHINES = [Machine(cores, gpus, 4 * cores * GB) for cores, gpus in [(2, 0), (8,
 MACHINES += [Machine(cores, gpus, 4 * cores * GB) for cores, gpus in [(8, 1), (32, 1), (128, 4)]]
 # Nodes, and each node's threads and workers, on each of the ``MACHINES``.
 PLANS = {
-    "breakout": "2 1 0 | 8 1 0 | 16 2 0 | 16 8 0 | 4 2 0 | 4 8 0 | 16 8 0",
+    "breakout": "2 1 0 | 8 1 0 | 16 2 0 | 16 8 0 | 1 8 0 | 1 32 0 | 4 32 0",
     "dqn, atari": "1 2 0 | 4 2 0 | 16 2 0 | 16 8 0 | 4 2 0 | 4 8 0 | 16 8 0",
     "a2c, cartpole": "2 1 0 | 8 1 0 | 16 1 0 | 16 1 0 | 4 1 0 | 4 1 0 | 16 1 0",
     "ppo, cartpole": "1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0",
@@ -231,10 +231,42 @@ def test_advice_is_given_if_most_cores_are_idle(task: str, cores: int, nodes: in
     assert "".join(lines).removeprefix("plan: about ") == advice
 
 
-@pytest.mark.parametrize(("device", "gpus"), [("auto", 3), ("cuda", 3), ("cuda:1", 1), ("cpu", 0)])
-def test_the_device_setting_limits_the_gpus(monkeypatch: pytest.MonkeyPatch, device: str, gpus: int) -> None:
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 3)
-    assert this_machine(load_config(None, {"node.device": device})).gpus == gpus
+@pytest.mark.parametrize(("device", "gpus"), [("auto", 3), ("cuda", 3), ("cuda:1", 1)])
+def test_the_device_setting_limits_the_gpus(device: str, gpus: int) -> None:
+    assert this_machine(load_config(None, {"node.device": device}), 3).gpus == gpus
+
+
+@pytest.mark.parametrize(
+    ("task", "settings", "device"),
+    [
+        ("breakout", {}, "auto"),
+        ("a2c, cartpole", {}, "cpu"),
+        ("sac, 1 ms", {}, "cpu"),
+        ("a2c, cartpole", {"network.hidden_sizes": [1024, 1024]}, "auto"),
+        ("a2c, cartpole", {"node.device": "cuda"}, "cuda"),
+    ],
+)
+def test_small_networks_for_vectors_stay_on_the_cpu(task: str, settings: dict[str, Any], device: str) -> None:
+    workload = workload_of(task, settings)
+    assert device_for(workload.config, workload.spec) == device
+
+
+@pytest.mark.parametrize(
+    ("cores", "gpus", "settings", "expected"),
+    [
+        (16, 1, {}, "1 node, 128 games, 4 groups"),
+        (8, 1, {}, "1 node, 64 games, 2 groups"),
+        (2, 1, {}, "1 node, 16 games, 2 groups"),
+        (64, 2, {}, "2 node, 128 games, 4 groups"),
+        (16, 1, {"environment.num_envs": 48}, "1 node, 48 games, 2 groups"),
+        (16, 1, {"run.deterministic": True}, "1 node, 16 games, 2 groups"),
+        (16, 1, {"algorithm.envs_per_step": None}, "4 node, 8 games, 2 groups"),
+        (16, 0, {}, "16 node, 4 games, 1 groups"),
+    ],
+)
+def test_a_gpu_gets_one_node_with_enough_games(cores: int, gpus: int, settings: dict[str, Any], expected: str) -> None:
+    plan = plan_of(workload_of("breakout", settings), Machine(cores, gpus, 128 * GB))
+    assert f"{plan.nodes} node, {plan.node.environments} games, {plan.node.groups} groups" == expected
 
 
 @pytest.mark.slow

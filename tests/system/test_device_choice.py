@@ -9,10 +9,11 @@ import pytest
 import torch
 
 from tests.rl.pretended_cuda import CPU, PretendedCuda, install
+from zpala.cluster.fork_server_preload import preload_nodes
 from zpala.diagnostics.machine_check import examine
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.results.evaluate import EvaluationOptions, evaluate_runs
-from zpala.system.device_choice import choose_device
+from zpala.system.device_choice import choose_device, working_gpus
 
 # PyTorch counts a GPU in both cases.
 OLD_DRIVER = "The NVIDIA driver on your system is too old (found version 12040). Please update your GPU driver"
@@ -102,6 +103,12 @@ def test_a_requested_gpu_that_does_not_work_is_an_error(
     assert caught.value.exit_code == ExitCode.UNEXPECTED
     with pytest.raises(ConfigError, match=rf"^--device {name}.*{reason}.*--device cpu"):
         evaluate_runs([tmp_path], EvaluationOptions(episodes=1, device=name))
+
+
+@pytest.mark.slow
+def test_a_launcher_counts_no_gpu_whose_kernel_fails(errors: list[str]) -> None:
+    errors.append("")  # This process counts a GPU, but the child that tries it has none.
+    assert [working_gpus(name, preload_nodes()) for name in ("auto", "cpu", "cuda")] == [0, 0, 1]
 
 
 def test_zpala_status_shows_which_gpus_work(errors: list[str]) -> None:

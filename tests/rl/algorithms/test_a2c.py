@@ -13,13 +13,16 @@ from tests.rl.rollouts import (
     fill_with_noise,
     first_rollout,
     network_of,
+    noisy_rollout,
+    optimizer_of,
     play,
     spec,
     train,
 )
 from zpala.rl.algorithms.a2c import A2C, A2CSettings, a2c_loss
-from zpala.rl.learning.algorithm import learn_from
+from zpala.rl.learning.algorithm import Context, learn_from
 from zpala.rl.learning.policy_gradient_base import DRAWS
+from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.observation_layout import unpack
 from zpala.rl.rollout import Rollout
 from zpala.rl.spec import EnvironmentSpec
@@ -326,3 +329,27 @@ def test_with_squashing_the_rollout_has_actions_and_draws() -> None:
     torch.testing.assert_close(rollout.actions, 2.0 * rollout.extra[DRAWS].tanh())
     assert rollout.extra[DRAWS].abs().max() > 1.5
     environments.close()
+
+
+def test_several_steps_per_update_learn_from_other_environments_each() -> None:
+    def agent(**options: int) -> A2C:
+        network = network_of(spec())
+        flat = FlatParameters(network)
+        return A2C(Context(network, flat, optimizer_of(flat), A2CSettings(gae_lambda=0.8), seed=5, **options))
+
+    divided, stepwise = agent(steps_per_update=3), agent(acts_ahead=True)
+    rollout = noisy_rollout(divided, 4, 7)
+    rollout.truncated.fill_(False)  # The values of truncated episodes are computed only once per update.
+    statistics = divided.update(rollout, 0.01, 0.0)
+    for start, stop in ((0, 2), (2, 4), (4, 7)):
+        part = Rollout(spec(), 4, stop - start, extra=stepwise.per_step())
+        for name, tensor in (part.tensors() | part.extra).items():
+            tensor.copy_((rollout.tensors() | rollout.extra)[name][:, start:stop])
+        stepwise.update(part, 0.01, 0.0)
+    torch.testing.assert_close(divided.flat.parameters, stepwise.flat.parameters)
+    assert divided.optimizer.steps == 3
+    assert statistics.named["approx_kl"] > 0.0
+
+    rollout.rewards[:, 3] = torch.nan
+    assert not divided.update(rollout, 0.01, 0.0).finite
+    assert divided.flat.parameters.isfinite().all()

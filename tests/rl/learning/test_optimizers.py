@@ -3,7 +3,7 @@ import pytest
 import torch
 
 from tests.rl.rollouts import optimizer_of
-from zpala.rl.learning.optimizers import clip_gradient_norm
+from zpala.rl.learning.optimizers import Optimizer, clip_gradient_norm
 from zpala.rl.models.flat_parameters import FlatParameters
 
 NUMEL, STEPS = 64, 20
@@ -132,3 +132,41 @@ def test_frozen_parts_and_their_state_stay_and_the_others_step_as_ever(name: str
         assert not torch.equal(expected[16:48], then[16:48])
         assert torch.equal(found[:16], expected[:16])
         assert torch.equal(found[48:], expected[48:])
+
+
+def layers(name: str) -> tuple[FlatParameters, Optimizer]:
+    torch.manual_seed(0)
+    network = torch.nn.Sequential(torch.nn.Linear(3, 4), torch.nn.Linear(4, 2))
+    flat = FlatParameters(network)
+    optimizer = optimizer_of(flat, name)
+    optimizer.add_group(flat.span(network[1]), lr_factor=0.2)
+    optimizer.delay_steps(True)
+    optimizer.lr_multiplier = 3.0
+    return flat, optimizer
+
+
+@pytest.mark.parametrize("name", ["rmsprop", "adam", "soap"])
+def test_planned_steps_equal_ordinary_ones_and_skip_a_gradient_that_is_not_finite(name: str) -> None:
+    (flat, planned), (expected, ordinary) = layers(name), layers(name)
+    planned.steps = ordinary.steps = 1  # Only an ordinary first step would change SOAP's bases.
+    plan = planned.plan(7, 0.1)
+    for ahead in range(6):
+        planned_gradients = flat.gradients.normal_()
+        ordinary.step(expected.parameters, planned_gradients, 0.1)
+        planned.planned_step(plan, ahead, torch.tensor(True))
+    flat.gradients.fill_(torch.nan)
+    planned.planned_step(plan, 6, torch.tensor(False))
+    for optimizer in (planned, ordinary):
+        optimizer.delay_steps(False)
+    torch.testing.assert_close(flat.parameters, expected.parameters)
+    assert all(vector.isfinite().all() for vector in planned.state.values())
+
+
+def test_after_planned_steps_the_layers_take_turns_to_get_new_bases(monkeypatch: pytest.MonkeyPatch) -> None:
+    _, soap = layers("soap")
+    improved = []
+    monkeypatch.setattr(soap, "_improve_basis", lambda matrix: improved.append((soap.steps, len(matrix.basis))))
+    for _ in range(10):
+        soap.count_planned(8)
+        soap.catch_up()
+    assert improved == [(8, 3), (8, 4), (24, 4), (48, 3), (64, 4)]

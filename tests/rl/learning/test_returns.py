@@ -3,7 +3,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zpala.rl.learning.returns import discounts, lambda_returns, n_step_returns
+from zpala.rl.learning.returns import discounts, lambda_returns, n_step_returns, vtrace_returns
 
 
 def test_hand_worked_returns() -> None:
@@ -115,3 +115,21 @@ def test_lambda_1_is_the_n_step_return_bit_for_bit() -> None:
     expected = n_step_returns(rewards, discount, finals, bootstrap)
     assert torch.equal(lambda_returns(rewards, discount, values, finals, bootstrap, 1.0), expected)
     torch.testing.assert_close(lambda_returns(rewards, discount, values, finals, bootstrap, 1.0 - 1e-7), expected)
+
+
+def test_hand_worked_vtrace_cuts_the_trace_at_an_action_that_has_become_rarer() -> None:
+    """Values 1, 2, 3 and then 4, gamma and lambda 1/2, ratios 2, 1/2 and 1. The second game is truncated at 1."""
+    rewards, values = torch.ones(3, 2), torch.tensor([[1.0], [2.0], [3.0]]).expand(3, 2)
+    truncated = torch.tensor([[False, False], [False, True], [False, False]])
+    terms = (
+        rewards,
+        discounts(truncated & False, truncated, 0.5),
+        values,
+        torch.full((3, 2), 10.0),
+        torch.full((2,), 4.0),
+        0.5,
+    )
+    ratios = torch.tensor([[2.0], [0.5], [1.0]]).expand(3, 2)
+    # The errors are 1, 1/2 and 0; with the truncation, 1, 4 and 0.
+    assert (vtrace_returns(*terms, ratios.log()) - values).T.tolist() == [[1.0625, 0.25, 0.0], [1.5, 2.0, 0.0]]
+    torch.testing.assert_close(vtrace_returns(*terms, torch.zeros(3, 2)), lambda_returns(*terms))

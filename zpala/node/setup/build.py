@@ -79,11 +79,7 @@ def create_algorithm(
     check_functions(settings)
     network = _build_network(config, spec, device)
     flat = FlatParameters(network, device)
-    executor: Executor | None = None
-    if device.type == "cuda":
-        executor = _build_graphs(config, flat)
-    elif interrupted is not None:
-        executor = build_compiler(config, spec, flat, interrupted)
+    executor = create_executor(config, spec, flat, interrupted)
     replay = None
     if isinstance(settings, ReplaySettings) and not why_no_log_replay(config, spec):
         replay = LogReplayBuffer(settings.capacity, clips_rewards=settings.clip_rewards, pinned=device.type == "cuda")
@@ -115,7 +111,11 @@ def overlaps(config: Config, *, has_gpu: bool) -> bool:
     return is_wanted and is_built_in and allows_lag and not config.environment.worker_count
 
 
-def _build_graphs(config: Config, flat: FlatParameters) -> GraphExecutor | None:
+def create_executor(
+    config: Config, spec: EnvironmentSpec, flat: FlatParameters, interrupted: Callable[[], bool] | None
+) -> Executor | None:
+    if not flat.parameters.is_cuda:
+        return None if interrupted is None else build_compiler(config, spec, flat, interrupted)
     # Only built-in code is known to support CUDA graphs.
     if (
         config.node.compile is not False
