@@ -95,8 +95,12 @@ def free_room(cpus: int, gpus: float) -> tuple[int, int]:
     import ray
 
     def fitting(resources: Mapping[str, float]) -> int:
-        by_cpus = resources.get("CPU", 0) / cpus
-        return int(min(by_cpus, resources.get("GPU", 0) / gpus) if gpus else by_cpus)
+        by_cpus = int(resources.get("CPU", 0) / cpus)
+        if not gpus:
+            return by_cpus
+        whole, rest = divmod(resources.get("GPU", 0), 1)
+        # A share can't span two GPUs, so three of them hold six nodes with 0.4 each, not seven.
+        return min(by_cpus, int(whole * int(1 / gpus) + rest / gpus if gpus < 1 else whole // gpus))
 
     free = ray.available_resources()
     # Ray gives the free resources only as a sum, but a node can't span machines.
