@@ -5,13 +5,20 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 
 from tests.environments.pools import environment_spec
+from tests.results.test_evaluate import configure
+from tests.results.test_video import untrained
 from tests.rl.rollouts import network_of, spec
+from zpala import evaluate
 from zpala.errors import ConfigError
 from zpala.node.state.init_from import InitialWeights
-from zpala.rl.models.networks import Network
+from zpala.node.state.restore import check_resumable
+from zpala.rl.models.networks import Network, build_network
+from zpala.runs.checkpoints import load_checkpoint
 from zpala.runs.manifest import Manifest
+from zpala.runs.trained_models import manifest_of
 
 MANIFEST = Manifest(task="", settings={}, spaces={}, versions={}, sources={}, objects={})
 CRITIC = "critic.hidden.0,critic.hidden.1"
@@ -82,3 +89,40 @@ def test_only_the_same_game_takes_the_background(game: str, is_taken: bool) -> N
     names = old.without_other_background(old.chosen(new, ()), new, game).parameters
     assert ("inputs.normalizer.total" in names) is is_taken
     assert "trunk.hidden.weight" in names
+
+
+@pytest.mark.parametrize("heads", ["actor_critic", "action_values"])
+@pytest.mark.parametrize(
+    ("game", "actions", "rows"),
+    [
+        ("ALE/Qbert-v5", 6, [0, 1, 2.5, 2, 3, 2.5]),  # NOOP, FIRE, UP, RIGHT, LEFT, DOWN
+        ("ALE/DemonAttack-v5", 6, range(6)),
+        ("ALE/Qbert-v5", 18, range(18)),
+    ],
+    ids=["other buttons", "same buttons", "full action space"],
+)
+def test_a_button_keeps_its_weights_in_another_game(heads: str, game: str, actions: int, rows: list[float]) -> None:
+    """Space Invaders has NOOP, FIRE, RIGHT, LEFT, RIGHTFIRE and LEFTFIRE. Each row holds its action's number."""
+    new = network(actions=actions, heads=heads)
+    old = replace(weights(new), manifest=MANIFEST.model_copy(update={"settings": {"environment.id": "space_invaders"}}))
+    head = "policy" if heads == "actor_critic" else "advantage"
+    old.parameters[f"{head}.weight"].T[...] = old.parameters[f"{head}.bias"][...] = np.arange(actions)
+    taken = old.without_other_background(old.chosen(new, ()), new, game).parameters
+    assert taken[f"{head}.bias"].tolist() == taken[f"{head}.weight"][:, 0].tolist() == list(rows)
+    trunk = old.without_other_background(old.chosen(new, ["trunk"]), new, game).parameters
+    assert torch.equal(trunk["trunk.hidden.0.weight"], taken["trunk.hidden.0.weight"])
+
+
+@pytest.mark.slow
+def test_a_game_with_other_buttons_is_no_resume_and_warns_in_an_evaluation(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    run = untrained(tmp_path, "space_invaders")
+    checkpoint = load_checkpoint(run / "nodes/n0")
+    trained = manifest_of(checkpoint)
+    qbert = trained.model_copy(update={"settings": {**trained.settings, "environment.id": "qbert"}})
+    new = build_network(environment_spec("qbert"), configure("qbert").network, seed=0)
+    with pytest.raises(ConfigError, match=r"other buttons.*RIGHT -> UP.*--init-from"):
+        check_resumable(checkpoint, qbert, new)
+    evaluate(run, episodes=1, env="qbert", env_args={"max_num_frames_per_episode": 100})
+    assert "RIGHT -> UP" in caplog.text

@@ -1,5 +1,6 @@
 """The weights or the whole training state of an earlier run, from which a new one starts (``run.init_from``)."""
 
+import logging
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -10,12 +11,13 @@ import torch
 import xxhash
 from numpy.typing import NDArray
 
+from zpala.environments.adapters.atari_buttons import changed_buttons, describe_buttons
 from zpala.environments.name_resolution import is_atari, resolve
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import ConfigError, Error
 from zpala.gossip.events import INHERITED
 from zpala.node.state.env_wrapper_states import WRAPPERS
-from zpala.node.state.restore import check_resumable
+from zpala.node.state.restore import action_head, check_resumable
 from zpala.node.state.training_state import LoadScope, SavedState
 from zpala.rl.models.flat_parameters import matching
 from zpala.rl.models.networks import Network
@@ -25,6 +27,8 @@ from zpala.runs.checkpoints import Checkpoint, load_checkpoint, refers_to_best
 from zpala.runs.manifest import Manifest, check_observation_parts, warn_of_changes
 from zpala.runs.migrations import upgraded_description
 from zpala.runs.trained_models import load_with_warnings, manifest_of, mean_parameters, wrapper_states_of
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,17 +135,44 @@ class InitialWeights:
         }
 
     def without_other_background(self, source: SavedState, network: Network, env_id: str) -> SavedState:
-        """Drops from ``source`` the background image that the input normaliser has learned on another Atari game.
+        """Adapts ``source`` to the Atari game ``env_id``, if the earlier run has played another one.
 
-        Subtracting that image would obscure the new game for thousands of updates.
+        It gives each button the weights that it had before. It also drops the background image of the input normaliser,
+        because subtracting that image would obscure the new game for thousands of updates.
         """
         before = self.manifest.settings["environment.id"]
+        source = _with_same_buttons(source, before, env_id)
         background = network.inputs.normalizer
         can_adapt = isinstance(background, BackgroundSubtraction) and not background.fixed
         if not (can_adapt and is_atari(before)) or resolve(before) == resolve(env_id):
             return source
         kept = {name: tensor for name, tensor in source.parameters.items() if not name.startswith(STATISTICS)}
         return replace(source, parameters=kept)
+
+
+def _with_same_buttons(source: SavedState, before: str, now: str) -> SavedState:
+    """Rearranges the action head in ``source`` from the buttons of the game ``before`` to those of the game ``now``.
+
+    A button that the earlier game lacks gets the mean of the head's rows, so the policy neither prefers nor avoids it.
+    """
+    head = action_head(source.parameters)
+    changes = changed_buttons(before, now, len(source.parameters[head[0]])) if head else []
+    if not changes:
+        return source
+    old = [button for button, _ in changes]
+    parameters = dict(source.parameters)
+    for name in head:
+        rows = parameters[name]
+        parameters[name] = torch.stack([rows[old.index(new)] if new in old else rows.mean(dim=0) for _, new in changes])
+    _log.warning(
+        "run.init_from: the actions of %s press other buttons than those of %s (%s), so the network's last layer is "
+        "rearranged by button%s",
+        now,
+        before,
+        describe_buttons(changes),
+        "".join(f"; {new} is new" for _, new in changes if new not in old),
+    )
+    return replace(source, parameters=parameters)
 
 
 def _shape(shape: Sequence[int] | None) -> str:

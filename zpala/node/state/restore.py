@@ -1,7 +1,7 @@
 """Finds the checkpoint from which a node continues, checks it, and loads it into the training state."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from zpala.config.sections import Config
+from zpala.environments.adapters.atari_buttons import changed_buttons, describe_buttons
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.node.state.env_wrapper_states import WRAPPERS
 from zpala.node.state.training_state import LoadScope, SavedState, TrainingState
@@ -44,6 +45,11 @@ def find_checkpoint(run: Path, node: str, resume: ResumeMode) -> Checkpoint | No
     return load_checkpoint(path, complete=True)
 
 
+def action_head(names: Iterable[str]) -> list[str]:
+    """Returns those of a network's parameter ``names`` that have one row for each discrete action."""
+    return [name for name in names if name.rpartition(".")[0] in ("policy", "advantage")]
+
+
 def check_resumable(checkpoint: Checkpoint, manifest: Manifest, network: Network) -> None:
     """Raises ConfigError unless this run's algorithm, optimiser, network and observations match the checkpoint's."""
     trained = manifest_of(checkpoint)
@@ -64,6 +70,13 @@ def check_resumable(checkpoint: Checkpoint, manifest: Manifest, network: Network
     if shapes != {name: array.shape for name, array in checkpoint.model.items()}:
         changes = _describe_changes(trained.differences(manifest))
         raise ConfigError(f"{checkpoint.path}: the checkpoint doesn't match the network's parameters. {changes}")
+    games = trained.settings["environment.id"], manifest.settings["environment.id"]
+    if (head := action_head(shapes)) and (buttons := changed_buttons(*games, shapes[head[0]][0])):
+        raise ConfigError(
+            f"{checkpoint.path}: the actions of {games[1]} press other buttons than those of {games[0]}: "
+            f"{describe_buttons(buttons)}. Start a new run with --init-from, which rearranges the weights, "
+            "and leave out run.init_state."
+        )
 
 
 def furthest_checkpoint(run: Path, own: Checkpoint | None) -> Checkpoint | None:
