@@ -26,6 +26,7 @@ from zpala import A2C, api
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
+from zpala.environments.name_resolution import registration
 from zpala.errors import ExitCode
 
 MATCH = """
@@ -226,6 +227,26 @@ def test_functions_work_in_several_threads_and_leave_the_program_as_it_was(tmp_p
         assert pool.submit(torch.get_num_threads).result() == 2
     zpala.evaluate(tmp_path / "0", episodes=1)  # also in this thread
     assert settings_of_process() == before
+
+
+@pytest.mark.parametrize("nodes", [1.0, "1", True, 0, -1, 257])
+def test_a_number_of_nodes_is_never_ignored(nodes):
+    with pytest.raises(zpala.ConfigError, match=r"nodes\) is .*from 1 to 256"):
+        zpala.train(nodes=nodes)
+
+
+def test_the_environment_of_a_preset_has_the_registration_of_the_program(tmp_path, monkeypatch):
+    configs = []
+
+    def record(config, **options):
+        configs.append(config)
+        return tmp_path, ExitCode.FINISHED
+
+    monkeypatch.setattr("zpala.api.launch", record)
+    with monkeypatch.context() as program:
+        program.setattr(gymnasium.spec("CartPole-v1"), "max_episode_steps", 5)
+        zpala.train(preset="cartpole", run_dir=tmp_path / "run")
+    assert registration(configs[0].environment.id).max_episode_steps == 5
 
 
 def test_an_unknown_option_is_named() -> None:

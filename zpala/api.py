@@ -15,6 +15,7 @@ from zpala.cluster.plan import RemoteOptions
 from zpala.config.cli_options import OPTIONS
 from zpala.config.precedence import load_config
 from zpala.config.python_values import as_settings, to_builtin_types
+from zpala.config.sections import Config
 from zpala.config.validation import hint_for_option
 from zpala.errors import ConfigError, Error, ExitCode, describe_status
 from zpala.node.setup.run_choice import resumed_launch
@@ -576,6 +577,9 @@ def train(
         config, earlier_nodes = resumed_launch(file, overrides, trust=trust)
     else:
         config = load_config(file, overrides)
+        if registered := _registered_environment(config, overrides):
+            overrides |= registered
+            config = load_config(file, overrides)
     machines = RemoteOptions(
         peers=None if peers is None else user_path(peers),
         python=None if python is None else os.fspath(python),
@@ -598,6 +602,15 @@ def train(
     if status != ExitCode.FINISHED:
         raise TrainingFailed(run, status)
     return Run(run)
+
+
+def _registered_environment(config: Config, overrides: Mapping[str, object]) -> dict[str, object]:
+    """Returns a pickled form of the environment of a run file or preset, if it needs this program's registrations."""
+    if "environment.id" in overrides:
+        return {}
+    named = config.environment
+    env_id = as_settings({"environment.id": named.id, "environment.args": named.args})["environment.id"]
+    return {} if env_id == named.id else {"environment.id": env_id}
 
 
 def _options_as_settings(options: Mapping[str, object]) -> dict[str, object]:

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -13,6 +14,7 @@ import pytest
 from typer.main import get_command
 
 from tests.cli.helpers import Run
+from tests.end_to_end.processes import PACED, SMALL
 from tests.waiting import LIMIT_S
 from zpala import __version__
 from zpala.cli import commands as cli
@@ -50,6 +52,45 @@ def test_a_dry_run_prints_the_plan_and_creates_nothing(
         "plan: 16 nodes x 4 games x 2 threads on 32 cores\n",
     )
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.slow
+def test_a_dry_run_checks_the_machines_of_a_hosts_file(run, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    hosts = tmp_path / "hosts.txt"
+    command = ("launch", "--peers", "hosts.txt", "--dry-run", "--no-preflight")
+    hosts.write_text("here 127.0.0.1:5670\n")
+    status, out, _ = run(*command)
+    assert status == 0
+    assert re.fullmatch(r"0  here \(127.0.0.1:5670\)\nplan: 1 node\(s\) over ssh.*\n", out)
+    for line, problem in (("127.0.0.1", "hosts.txt:1: "), ("b 127.0.0.1:1 python=/absent", "it has no /absent")):
+        hosts.write_text(line)
+        status, _, error = run(*command)
+        assert status == ExitCode.USAGE
+        assert problem in error
+    assert not {"runs", "zpala-runs"} & {path.name for path in tmp_path.iterdir()}
+
+
+@pytest.mark.parametrize(
+    "options", [("--run-dir", "a\ntouch b"), ("--run-dir", "a\\b"), ("--slurm", "--comment 'a\ntouch b'")]
+)
+def test_no_line_of_a_name_reaches_a_batch_script(run, options, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    status, out, error = run("launch", "--slurm", "-t 5", "--dry-run", "--no-preflight", *options)
+    assert (status, out) == (ExitCode.USAGE, "")
+    assert "line break" in error
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.slow
+def test_the_command_after_ctrl_c_continues_all_seeds(processes):
+    options = ("launch", "-n", "1", *SMALL, *PACED, "--total-env-steps", "1M", "--seeds", "1-2")
+    launcher = processes(*options, "--no-resume")
+    launcher.wait_for("training return")
+    launcher.send(signal.SIGINT)
+    assert launcher.end() == ExitCode.INTERRUPTED
+    assert re.search(rf"continue all seeds: .*zpala {re.escape(shlex.join(options))}\n", f"{launcher.text}\n")
 
 
 def test_config_show_prints_a_run_file(run: Run, tmp_path: Path) -> None:

@@ -88,8 +88,9 @@ def launch(
         bool,
         typer.Option(
             "--dry-run",
-            help="Print the plan for this machine or Ray, and start nothing. With --slurm: prepare the run, and "
-            "print the first job's script instead of submitting the jobs.",
+            help="Print the plan for this machine or Ray, and start nothing. With --peers: check the file, and log in "
+            "to its machines. With --slurm: prepare the run, and print the first job's script instead of "
+            "submitting the jobs.",
         ),
     ] = False,
     ray: Annotated[
@@ -249,7 +250,7 @@ def _parse_seeds(text: str, overrides: dict[str, object]) -> list[int]:
     for part in text.split(","):
         match = re.fullmatch(r"\s*([0-9]{1,9})(?:-([0-9]{1,9}))?\s*", part)
         span = range(int(match[1]), int(match[2] or match[1]) + 1) if match else range(0)
-        if not 0 < len(span) <= SEEDS_MAX:
+        if not 0 < len(span) <= SEEDS_MAX or len({*seeds, *span}) > SEEDS_MAX:
             raise ConfigError(f"--seeds {text}: write up to {SEEDS_MAX} seeds as 1-5 or 1,4,9.")
         seeds += span
     return list(dict.fromkeys(seeds))

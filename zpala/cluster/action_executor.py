@@ -165,7 +165,11 @@ def try_observe(backend: Backend) -> ObservedNodeStatus:
         return ObservedNodeStatus(problem=error)
 
 
-def in_parallel[B: Backend, T](backends: Sequence[B], work: Callable[[B], T]) -> list[T]:
+class _Closable(Protocol):
+    def close(self) -> None: ...
+
+
+def in_parallel[B: _Closable, T](backends: Sequence[B], work: Callable[[B], T]) -> list[T]:
     """Calls ``work`` for all ``backends`` in parallel, and returns the results in order."""
     with ThreadPoolExecutor(min(len(backends), 128) or 1) as pool:
         try:
@@ -175,7 +179,7 @@ def in_parallel[B: Backend, T](backends: Sequence[B], work: Callable[[B], T]) ->
             raise
 
 
-def close_all(backends: Sequence[Backend]) -> None:
+def close_all(backends: Sequence[_Closable]) -> None:
     """Closes ``backends`` in parallel, because closing a dead connection takes seconds."""
     with ThreadPoolExecutor(len(backends) or 1) as pool:
         list(pool.map(lambda backend: backend.close(), backends))

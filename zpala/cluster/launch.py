@@ -11,6 +11,7 @@ import itertools
 import logging
 import os
 import shlex
+import sys
 import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -44,9 +45,9 @@ from zpala.cluster.reconciler import DesiredState, Goal, ObservedNodeStatus
 from zpala.cluster.remote.connection import with_real_address
 from zpala.cluster.remote.upload_bundle import data_files
 from zpala.cluster.slurm.commands import SlurmClient
-from zpala.cluster.slurm.submission import JobLimitReached, release_all, sbatch_options
+from zpala.cluster.slurm.submission import JobLimitReached, check_run_path, release_all, sbatch_options
 from zpala.cluster.slurm_launch import SlurmLaunch
-from zpala.cluster.ssh_launch import SshLaunch
+from zpala.cluster.ssh_launch import SshLaunch, check_logins
 from zpala.cluster.timeouts import stop_limit_s
 from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ConfigError, Error, ExitCode, RunDirectoryError
@@ -86,6 +87,7 @@ if TYPE_CHECKING:
     from zpala.environments.stepping.preflight import PreflightResult
 
 _RESUME = {None: ResumeMode.UNFINISHED, True: ResumeMode.AUTO, False: ResumeMode.NEVER}
+NODES_MAX = 256  # the largest value of -n
 SLURM_JOBS = 4  # the default of -n on Slurm, where no resources are known before the jobs start
 
 _log = logging.getLogger(__name__)
@@ -106,6 +108,8 @@ def choose_nodes(
     ``nodes`` is the option -n. ``resumed`` is the directory of the run to resume, which has ``earlier_nodes`` nodes.
     Raises ConfigError if options for different kinds of machines are mixed.
     """
+    if nodes is not None and not (type(nodes) is int and 1 <= nodes <= NODES_MAX):
+        raise ConfigError(f"-n (in Python, nodes) is {nodes!r}. Give an integer from 1 to {NODES_MAX}.")
     if machines.ray or (resumed is not None and read_facts(resumed).launcher is LaunchMethod.RAY):
         _check_ray_options(machines)
         return replace(machines, ray=True, actors=nodes or earlier_nodes or 0)
@@ -120,11 +124,6 @@ def choose_nodes(
         sbatch_options(machines.slurm or "")
         return replace(machines, jobs=nodes or earlier_nodes or SLURM_JOBS)
     if machines.peers is not None or (resumed is not None and is_on_machines(resumed)):
-        if machines.dry_run:
-            raise ConfigError(
-                "--dry-run: each machine of hosts.txt makes its own plan. To see it, run "
-                "zpala launch --dry-run there, without --peers."
-            )
         if nodes is not None:
             raise ConfigError(
                 "-n (in Python, nodes): this run has one node for each line of its hosts.txt. Leave out the number."
@@ -145,10 +144,10 @@ def _check_ray_options(machines: RemoteOptions) -> None:
         )
     if machines.detach:
         raise ConfigError("--detach: on Ray, the nodes stop with this command. Use ray job submit --no-wait instead.")
-    if machines.cpus is not None and not (str(machines.cpus).isdecimal() and machines.cpus >= 1):
-        raise ConfigError(f"--cpus {machines.cpus}: give the number of CPUs for each node, an integer from 1.")
-    if machines.gpus is not None and not 0 <= machines.gpus <= 1:
-        raise ConfigError(f"--gpus {machines.gpus}: a node uses at most one GPU. Give 0, 1, or a share such as 0.25.")
+    if machines.cpus is not None and not (type(machines.cpus) is int and machines.cpus >= 1):
+        raise ConfigError(f"--cpus {machines.cpus!r}: give the number of CPUs for each node, an integer from 1.")
+    if machines.gpus is not None and not (type(machines.gpus) in (int, float) and 0 <= machines.gpus <= 1):
+        raise ConfigError(f"--gpus {machines.gpus!r}: a node uses at most one GPU. Give 0, 1, or a share such as 0.25.")
 
 
 def settings_of_launch(
@@ -191,8 +190,11 @@ def launch(
 
 
 def print_plan(config: Config, *, nodes: int | RemoteOptions | None, resume: bool | None) -> None:
-    """Prints how ``launch`` would use this machine or Ray. It runs the preflight check, but creates no run."""
+    """Prints how ``launch`` would use this machine, Ray or those of hosts.txt. It checks them, but creates no run."""
     launcher = _Launcher(config, nodes, resume, verbose=False)
+    if isinstance(nodes, RemoteOptions) and not nodes.ray:
+        launcher.check_hosts(config)
+        return
     count = launcher.count_nodes(config)
     if isinstance(nodes, RemoteOptions):
         print_result(f"{PLAN_PREFIX}{count} node(s) on Ray")
@@ -257,6 +259,7 @@ class _Launcher:
             check_wandb(config)
         elif self.is_on_slurm:
             check_wandb(config)
+            check_run_path(config.run.directory or RUNS)
             if not machines.dry_run:
                 SlurmClient.of_this_shell().call("sbatch", "--version")
             self._hosts = hosts_of((), machines.jobs)
@@ -327,6 +330,16 @@ class _Launcher:
                 watch = ControlLoop(run, children, desired, display)
                 with closing(NodeActionExecutor(children, [ObservedNodeStatus()] * len(children))) as loop:
                     return LaunchResult(run, watch.summarise(watch.run(loop)))
+
+    def check_hosts(self, config: Config) -> None:
+        """Lists the nodes of hosts.txt, and raises an error unless zpala starts on all their machines."""
+        for host in self._hosts:
+            print_result(f"{host.rank}  {host.label}")
+        with progress("connecting to the machines"):
+            check_logins(self._hosts, self._launch_plan(config))
+        print_result(
+            f"{PLAN_PREFIX}{len(self._hosts)} node(s) over ssh. All machines answer, and have this version of zpala"
+        )
 
     def count_nodes(self, config: Config) -> int:
         """Returns the user's number of nodes, or that of the run that continues, or else that of the plan."""
@@ -430,7 +443,16 @@ class _Launcher:
             names = [host.name for host in self._hosts]
             display = RunProgressDisplay(command.config, run, names, own_stdout(), facts=facts, verbose=self._verbose)
             display.omit(self._warned)
+            if self._has_seeds:
+                display.command_of_seeds = _repeated_command(self._machines)
             yield command, run, display, bool(resume or used_directories)
+
+
+def _repeated_command(machines: RemoteOptions) -> str:
+    """Returns the command line that continues all runs of ``--seeds``. It prints no option that may have a secret."""
+    if machines.setup or any("=" in variable for variable in machines.export):
+        return "repeat your command, without --no-resume"
+    return " ".join([zpala_executable(), *(shlex.quote(word) for word in sys.argv[1:] if word != "--no-resume")])
 
 
 def _check_node_settings(config: Config, *, is_local: bool) -> None:

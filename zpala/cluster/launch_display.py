@@ -151,6 +151,7 @@ class RunProgressDisplay:
 
     Attributes:
         seeds: The run directories of all seeds that train concurrently with this one, for a table of their progress.
+        command_of_seeds: With ``--seeds``, the command that continues all of them.
     """
 
     def __init__(
@@ -165,6 +166,7 @@ class RunProgressDisplay:
     ) -> None:
         self.nodes = {name: NodeRow(name) for name in names}
         self.seeds: Mapping[int, Path] = {}
+        self.command_of_seeds = ""
         self._seeds_table: list[Table] = []
         self._seeds_read_at = -math.inf
         self._config = config
@@ -488,7 +490,7 @@ class RunProgressDisplay:
         resume = f"{self._command('launch')} --resume"
         if absent := _names(node for node in nodes if not node.is_fetched):
             problem = f"{absent} may still be running, and may have files that are not here yet"
-            return [problem, f"stop: {self._command('stop')}", f"watch and fetch: {resume}"]
+            return [problem, f"stop: {self._command('stop')}", f"watch and fetch: {self.command_of_seeds or resume}"]
         # The run is over if any node has finished, even if another one was killed before.
         if status in FINISHED_CODES or any(node.state is DisplayState.FINISHED for node in nodes):
             lines = describe_next_commands(zpala_executable(), self._config, self._run, has_best=has_best)
@@ -499,6 +501,8 @@ class RunProgressDisplay:
         lines = []
         if status == ExitCode.ENVIRONMENT and self._file_was_missing and is_on_machines(self._run):
             lines.append("a node did not find a file. If you have it here, add --data FILE")
+        if self.command_of_seeds:
+            return [*lines, f"continue all seeds: {self.command_of_seeds}"]
         if any(map(checkpoint_paths, self._run.glob("nodes/*/checkpoints"))):
             return [*lines, f"continue: {resume}"]
         count = "" if is_on_machines(self._run) else f" -n {len(nodes)}"

@@ -14,7 +14,7 @@ from pathlib import Path
 from zpala.cluster.action_executor import NodeActionExecutor, close_all, in_parallel, try_observe
 from zpala.cluster.control_loop import ControlLoop
 from zpala.cluster.launch_display import RunProgressDisplay
-from zpala.cluster.plan import RemoteOptions, is_on_machines, load_plan, new_plan
+from zpala.cluster.plan import LaunchPlan, RemoteOptions, is_on_machines, load_plan, new_plan
 from zpala.cluster.reconciler import (
     Action,
     AllowTraining,
@@ -30,6 +30,7 @@ from zpala.cluster.reconciler import (
     renewed,
 )
 from zpala.cluster.remote.backend import SshBackend
+from zpala.cluster.remote.connection import SshConnection
 from zpala.cluster.timeouts import stop_limit_s
 from zpala.errors import ConfigError, Error, ExitCode, NetworkError, RunDirectoryError, list_names
 from zpala.experience.earlier_runs import step_files
@@ -208,21 +209,46 @@ class SshLaunch:
         """Raises one error that lists the problems of all machines."""
         if any(node.last.stage is ProcessStage.TRAINING for node in observed.nodes):
             raise NetworkError("a machine has answered late, and the run goes on there. Repeat the command.")
-        labels: dict[str, list[str]] = {}  # the nodes, by error message
-        errors = []
-        for node in observed.nodes:
-            for error in filter(None, (*node.failures, node.last.problem)):
-                errors.append(error)
-                labels.setdefault(str(error), []).append(self._nodes[node.rank].host.label)
-        lines = ["no node was started, because of these problems:"]
-        lines += [f"* {', '.join(names)}: {text}" for text, names in labels.items()]
-        if not errors:
+        problems = [
+            (self._nodes[node.rank].host, error)
+            for node in observed.nodes
+            for error in filter(None, (*node.failures, node.last.problem))
+        ]
+        if not problems:
             raise NetworkError("no node was started, because the connections kept breaking.")
         ready = sum(not node.last.problem for node in observed.nodes)
-        if ready and all(isinstance(error, NetworkError) for error in errors):
-            lines.append(f"--wait-for {ready} starts without these machines. They can join later.")
-        error_type = NetworkError if errors[0].exit_code == ExitCode.NETWORK else type(errors[0])
-        raise error_type("\n".join(lines), errors[0].exit_code)
+        advice = []
+        if ready and all(isinstance(error, NetworkError) for _, error in problems):
+            advice.append(f"--wait-for {ready} starts without these machines. They can join later.")
+        raise _joint_error("no node was started, because of these problems:", problems, advice)
+
+
+def check_logins(hosts: Sequence[Host], plan: LaunchPlan) -> None:
+    """Starts zpala's helper on all ``hosts``, and raises one error for all that fail. It writes nothing there."""
+    connections = [SshConnection(host, plan.python, plan.setup) for host in hosts]
+
+    def try_open(connection: SshConnection) -> Error | None:
+        with closing(connection):
+            try:
+                connection.open()
+            except Error as error:
+                return error
+        return None
+
+    errors = in_parallel(connections, try_open)
+    if problems := [(host, error) for host, error in zip(hosts, errors, strict=True) if error]:
+        raise _joint_error("the machines have these problems:", problems)
+
+
+def _joint_error(heading: str, problems: Sequence[tuple[Host, Error]], advice: Sequence[str] = ()) -> Error:
+    """Returns an error that lists all ``problems``, with the type and the exit status of the first."""
+    labels: dict[str, list[str]] = {}  # the nodes, by error message
+    for host, error in problems:
+        labels.setdefault(str(error), []).append(host.label)
+    lines = [heading, *(f"* {', '.join(names)}: {text}" for text, names in labels.items()), *advice]
+    _, first = problems[0]
+    error_type = NetworkError if first.exit_code == ExitCode.NETWORK else type(first)
+    return error_type("\n".join(lines), first.exit_code)
 
 
 def changed_settings(before: Manifest, now: Manifest) -> str:

@@ -195,7 +195,7 @@ def test_seeds_run_side_by_side_and_are_evaluated_together(cluster: SlurmCluster
         *(Path(run).name for run in runs),
         "latest",
     ]
-    assert "None was submitted" in cluster.run(f"{launch} --seeds 4 --dry-run")
+    assert "None was submitted" in cluster.run(f"{launch.replace('1,3', '4')} --dry-run")
     assert re.search("s4__.* is left out", cluster.run("zpala plot runs/*"))
     first, second, both = json.loads(cluster.run("zpala eval runs/* --episodes 2 --json 2>/dev/null"))["scores"]
     assert (first["node"], second["node"], both["node"]) == ("seed 1", "seed 3", "2 seeds")

@@ -5,6 +5,7 @@ job of the run is cancelled. So an sbatch call that timed out is safe to retry, 
 """
 
 import logging
+import os
 import re
 import shlex
 import time
@@ -59,6 +60,8 @@ def sbatch_options(text: str) -> SbatchOptions:
     cluster = ""
     ignored = []
     for word in words:
+        if _has_line_break(word):
+            raise ConfigError(f"--slurm: {word!r} has a line break. Remove it.")
         name = word.partition("=")[0] if word.startswith("--") else word[:2]
         for pattern, advice in _REFUSED_OPTIONS.items():
             if re.fullmatch(pattern, name):
@@ -72,6 +75,17 @@ def sbatch_options(text: str) -> SbatchOptions:
         else:
             arguments.append(word)
     return SbatchOptions(arguments, cluster, ignored)
+
+
+def check_run_path(run: Path) -> None:
+    """Raises ConfigError if a line "#SBATCH --output=" can't hold the path of ``run``, or of a folder of runs."""
+    path = os.path.realpath(run)
+    if _has_line_break(path) or "\\" in path:  # Slurm drops a backslash.
+        raise ConfigError(f"{path!r}: Slurm can't use a path with a line break or a backslash. Give another --run-dir.")
+
+
+def _has_line_break(text: str) -> bool:
+    return "".join(text.splitlines()) != text
 
 
 def refuse_early(text: str) -> None:
