@@ -297,7 +297,7 @@ def _load(pickled: bytes) -> tuple[Any, dict[int, Any]]:
     unpickler = pickle.Unpickler(io.BytesIO(pickled.partition(b"\n")[2]))  # noqa: S301
     with searched_first(*_header(pickled).folders):
         content = unpickler.load()
-    memo: dict[int, Any] = unpickler.memo.copy()  # type: ignore[attr-defined]
+    memo: dict[int, Any] = unpickler.memo.copy()
     _origins.update({id(value): (pickled, index) for index, value in memo.items() if _is_embedded(value)})
     ForkingPickler.reducer_override = _reduce_to_origin  # type: ignore[method-assign, assignment]
     return content, memo
