@@ -20,6 +20,7 @@ from zpala.cluster import dashboard
 from zpala.cluster.dashboard import WatchedRun
 from zpala.cluster.reconciler import ObservedNodeStatus, ProcessStage
 from zpala.cluster.status import NodeReport, StatusPoller
+from zpala.errors import RunDirectoryError
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.messages import EpisodeMeans, ProcessProgress, ReportedState, Status
 from zpala.node.reporting import liveness_probe
@@ -151,6 +152,15 @@ def test_new_rows_are_read_although_the_clock_of_another_machine_is_ahead(tmp_pa
         appended.write('{"time_s": 2, "env_steps": 200}\n')
     run._read()
     assert [curve.newest("env_steps") for curve in run.curves.curves] == [200, 100]
+
+
+def test_a_run_that_cannot_be_read_is_a_problem_instead_of_an_empty_page(tmp_path: Path) -> None:
+    (tmp_path / "nodes/n0/manifests").mkdir(parents=True)
+    (tmp_path / "hosts.txt").write_text("n0 127.0.0.1:5670", encoding="utf-8")
+    for name in ("config.toml", "nodes/n0/metrics.jsonl", "nodes/n0/manifests/000001.toml"):
+        (tmp_path / name).touch()
+    with pytest.raises(RunDirectoryError, match="damaged"):
+        WatchedRun(tmp_path / "hosts.txt", None, tmp_path)._read()
 
 
 def test_silent_connections_take_few_threads_of_a_node(monkeypatch: pytest.MonkeyPatch) -> None:

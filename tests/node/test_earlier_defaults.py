@@ -114,3 +114,12 @@ def test_a_run_adds_no_code_to_the_command() -> None:
     run = start_run(command)
     assert "run.callbacks" not in read_revisions(run / "nodes/n0")[0].chosen
     assert settings({"run.directory": str(run)}).run.callbacks == ()
+
+
+def test_an_atari_game_keeps_its_default_preset_after_the_network_has_changed(tmp_path: Path) -> None:
+    game = {"environment.id": "PongNoFrameskip-v4"}
+    (tmp_path / "pala.toml").write_text(f"{BEFORE}[network]\nname = 'nips_cnn'\n")
+    run = start_run(launch_of(load_config(None, game)))
+    (tmp_path / "pala.toml").write_text(f"{BEFORE}[network]\nname = 'small_cnn'\n")
+    config = settings_of_launch(load_config(None, game), None, game, None, resume=None)
+    assert choose_run(launch_of(config), ResumeMode.UNFINISHED) == run

@@ -76,3 +76,16 @@ def test_a_run_that_has_moved_alone_keeps_the_original_files(original: Path) -> 
     train(Path("runs/a"), "plant.py:make")
     moved = Path(shutil.move("runs/a", original.with_name("backup")))
     assert folders_of(settings_for_resuming(moved, {}, trust=False).environment.id) == {original}
+
+
+def test_a_run_outside_of_the_copy_names_the_original_file_that_runs(
+    original: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    run = original.with_name("scratch")
+    train(run, "plant.py:make")
+    monkeypatch.chdir(shutil.copytree(original, original.with_name("copy")))
+    settings_for_resuming(run, {}, trust=True)
+    assert not caplog.text
+    Path("tariffs.py").write_text("STEP = 100.0\n")
+    settings_for_resuming(run, {}, trust=True)
+    assert f"runs {original / 'tariffs.py'}" in caplog.text

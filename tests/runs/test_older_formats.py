@@ -17,17 +17,19 @@ import torch
 
 import zpala
 from tests.end_to_end.processes import Processes, log_of
+from tests.environments.pools import started
 from tests.runs.older_formats.write import RUNS, actions, observations
 from zpala.cli.results import export
 from zpala.cluster.launch import settings_of_launch
 from zpala.config.precedence import load_config
-from zpala.errors import ConfigError, ExitCode
+from zpala.errors import ConfigError, ExitCode, RunDirectoryError
+from zpala.node.setup.experience_log import read_earlier_runs
 from zpala.node.state.init_from import weights
 from zpala.rl.models.networks import build_network
 from zpala.runs.checkpoints import archived_paths, best_checkpoint, load_checkpoint
 from zpala.runs.code_trust import settings_for_resuming
 from zpala.runs.directory import FORMAT_VERSION, OLDEST_FORMAT
-from zpala.runs.manifest import Manifest, make_manifest, read_revisions
+from zpala.runs.manifest import Manifest, make_manifest, read_revisions, task_checksum
 from zpala.runs.migrations import upgraded_settings
 
 FOLDER = Path(__file__).with_name("older_formats")
@@ -100,6 +102,19 @@ def test_a_model_acts_as_in_its_own_version_and_no_file_changes(project: dict[st
 @every_format
 def test_the_steps_are_those_that_their_own_version_read(project: dict[str, Any]) -> None:
     assert zpala.Run("runs/sac").steps()["reward"].tolist() == project["sac"]["rewards"]
+    config = load_config(None, {"environment.id": "Pendulum-v1", "algorithm.name": "sac", "run.steps_from": "runs/sac"})
+    imported = read_earlier_runs(config, started("Pendulum-v1", 1).format, task_checksum(config))
+    assert sum(len(part.steps) for part in imported) == len(project["sac"]["rewards"])
+
+
+@pytest.mark.parametrize("place", ["", "best", "nodes/n0", "nodes/n0/checkpoints/final"])
+def test_a_run_of_format_4_names_the_commit_that_reads_it(tmp_path: Path, place: str) -> None:
+    (tmp_path / "nodes/n0/checkpoints/final").mkdir(parents=True)
+    (tmp_path / "nodes/n0/checkpoints/final/manifest.json").write_text("{}")  # It had the role of checksums.json.
+    for folder in (tmp_path, tmp_path / "nodes/n0"):
+        (folder / "run.json").write_text('{"format_version": 4, "versions": {"zpala": "0.4.0"}}')
+    with pytest.raises(RunDirectoryError, match="commit dbca81d0"):
+        zpala.load_policy(tmp_path / place)
 
 
 @pytest.mark.slow

@@ -39,6 +39,7 @@ from zpala.results.curves import (
 )
 from zpala.results.metrics_index import MetricsIndex
 from zpala.runs.directory import directory_name
+from zpala.runs.manifest import manifest_of_run
 from zpala.runs.metrics_log import EVAL, EVAL_RETURN
 from zpala.runs.rendezvous import facts_of
 from zpala.system.stdio import print_result
@@ -172,6 +173,7 @@ class WatchedRun:
         files = sorted(self._directory.glob("nodes/*/metrics.jsonl"))
         sizes = [file.stat().st_size for file in files]
         if sizes != self._sizes:
+            manifest_of_run(self._directory)  # The page shows the error if the run can't be read.
             with suppress(RunDirectoryError):  # there are no metrics yet
                 self.curves = replace(read_run(self._directory, index_of=self._index_of), label=self.curves.label)
             self._sizes = sizes

@@ -3,6 +3,7 @@
 import importlib.util
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -34,11 +35,11 @@ def settings_of_node(
     from zpala.node.setup.earlier_defaults import Command, with_earlier_defaults  # It imports PyTorch.
 
     command = Command(run_file, overrides, may_resume=resume is not ResumeMode.NEVER)
-    if peers is None:
-        return with_earlier_defaults(config, command)
-    if rendezvous := _rendezvous_of(config, peers, os.environ):
-        return with_earlier_defaults(config, command, rendezvous)
-    return with_earlier_defaults(config, replace(command, origin=read_hosts(peers)[1][0].name))
+    rendezvous = None if peers is None else _rendezvous_of(config, peers, os.environ)
+    if peers is not None and rendezvous is None:
+        with suppress(ConfigError):  # ``start_node`` reports it.
+            command = replace(command, origin=read_hosts(peers)[1][0].name)
+    return with_earlier_defaults(config, command, rendezvous)
 
 
 def start_node(

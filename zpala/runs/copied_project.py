@@ -12,10 +12,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from zpala.config.cli_options import PLAYING_CODE
 from zpala.runs.checkpoints import named_folder
 from zpala.runs.manifest import Manifest
 from zpala.system.user_code.pickled_objects import with_other_folders
 from zpala.system.user_code.references import CodeReference
+from zpala.system.user_code.source_discovery import checksum, source_files
 
 _log = logging.getLogger(__name__)
 
@@ -27,17 +29,33 @@ def in_this_project(settings: Mapping[str, Any], manifest: Manifest, place: Path
     """
     files = [source.path for source in manifest.sources.values()]
     copies = _find_copies([*files, str(settings.get("gossip.topology"))], place)
-    if not copies:
-        return dict(settings), manifest
-    original, copy = next(iter(copies.items()))
-    _log.warning("%s was copied or moved with its project, so %s runs instead of %s", place, copy, original)
     sources = {
         name: source.model_copy(update={"path": copies.get(source.path, source.path)})
         for name, source in manifest.sources.items()
     }
     moved = manifest.model_copy(update={"sources": sources})
-    folders = {str(manifest.import_root(name)): str(moved.import_root(name)) for name in sources}
-    return {name: _with_copies(value, copies, folders) for name, value in settings.items()}, moved
+    roots = {str(manifest.import_root(name)): str(moved.import_root(name)) for name in sources}
+    folders = {old: new for old, new in roots.items() if old != new}
+    changed = {name: _with_copies(value, copies, folders) for name, value in settings.items()}
+    if changed != settings:
+        original, copy = next(iter(copies.items()))
+        _log.warning("%s was copied or moved with its project, so %s runs instead of %s", place, copy, original)
+    _warn_of_unused_copy(changed, copies, place)
+    return changed, moved
+
+
+def _warn_of_unused_copy(settings: Mapping[str, Any], copies: Mapping[str, str], place: Path) -> None:
+    """Warns if a source file runs although the run's project or the working directory has another version of it.
+
+    That happens if the project is installed, or if the run lies outside of it.
+    """
+    values = [settings.get(name) for name in (*PLAYING_CODE, "run.callbacks")]
+    names = [name for value in values for name in (value if isinstance(value, list) else [value])]
+    for name, path in source_files(name for name in names if isinstance(name, str)).items():
+        other = Path(copies.get(str(path), name))
+        if other.is_file() and checksum(other) != checksum(path):
+            _log.warning("%s runs %s, although %s differs from it", place, path, other.absolute())
+            return
 
 
 def _find_copies(files: list[str], place: Path) -> dict[str, str]:
@@ -71,7 +89,7 @@ def _with_copies(value: object, copies: Mapping[str, str], folders: Mapping[str,
     if not isinstance(value, str):
         return value
     reference = CodeReference.parse(value)
-    if reference.is_stored:
+    if reference.is_stored and folders:
         return with_other_folders(reference.name, folders) + reference.arguments
     if reference.place in copies:
         return f"{copies[reference.place]}:{reference.attribute}{reference.arguments}"

@@ -114,4 +114,6 @@ def _keeping(
     now = config.values()
     values = ", ".join(f"{name} = {value!r} (now {now[name]!r})" for name, value in kept.items())
     _log.warning("%s began with other defaults, which this command keeps: %s", run, values)
-    return load_config(command.run_file, {**command.overrides, **kept, **directory})
+    # An Atari game would lose its default preset if the command seemed to name a network.
+    preset = {} if config.preset is None else {"preset": config.preset}
+    return load_config(command.run_file, {**command.overrides, **preset, **kept, **directory})
