@@ -199,12 +199,12 @@ class _RecordedGame(_Game):
         return first
 
     def step(self, action: Any) -> Any:
-        total = 0.0
+        results = []
         for _ in range(self._skip if isinstance(self._skip, int) else self.np_random.integers(*self._skip)):
-            observation, reward, terminated, truncated, info = super().step(action)
-            total += reward
+            results.append(super().step(action))
             self._keep_screen()
-        return observation, total, terminated, truncated, info
+        observation, _, *ending = results[-1]
+        return observation, sum(reward for _, reward, *_ in results), *ending
 
     def render(self) -> NDArray[np.uint8]:
         """Returns a frame in which each pixel has the rarest of its recent colours, as an object has.
@@ -213,7 +213,8 @@ class _RecordedGame(_Game):
         """
         palette_indices, colours = (np.stack(frames) for frames in zip(*self._screens, strict=True))
         rarest = np.bincount(palette_indices.ravel())[palette_indices].argmin(axis=0)
-        return np.take_along_axis(colours, rarest[np.newaxis, ..., np.newaxis], axis=0)[0]
+        frame: NDArray[np.uint8] = np.take_along_axis(colours, rarest[np.newaxis, ..., np.newaxis], axis=0)[0]
+        return frame
 
     def _keep_screen(self) -> None:
         self._screens.append((self.ale.getScreen(), self.ale.getScreenRGB()))
