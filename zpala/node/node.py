@@ -163,7 +163,7 @@ class Node:
             directory.path,
             tensorboard=True,
             hyperparameters=self._config.to_toml(),
-            env_steps=0 if setup.earlier is None else setup.earlier.summary.env_steps,
+            env_steps=0 if setup.earlier is None else setup.earlier.summary.cluster_env_steps,
         )
         stack.callback(self._metrics.close)
         setup.log(is_first_start=not self._has_started_before)
