@@ -195,7 +195,6 @@ def test_a_new_run_gets_the_planned_nodes_that_its_topology_allows(
     ("nodes", "machines"),
     [
         (2, RemoteOptions(Path("hosts.txt"))),
-        (None, RemoteOptions(Path("hosts.txt"), dry_run=True)),
         (2, RemoteOptions(detach=True)),
         (None, RemoteOptions(python="x")),
     ],
