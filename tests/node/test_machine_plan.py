@@ -203,7 +203,7 @@ def test_simulators_with_several_cores_fill_the_machine(cores: int, nodes: int, 
 
 def test_the_users_numbers_win() -> None:
     workload = workload_of("breakout", {"node.threads": 5, "node.num_envs": 3})
-    assert plan_of(workload, nodes=20) == (20, (3, 5, 0), "")
+    assert plan_of(workload, nodes=20) == (20, (3, 5, 0, 1), "")
     assert plan_of(workload).nodes == 6, "the nodes have room for their threads"
     assert plan_node(workload_of("breakout"), cores=2, run_nodes=16, in_hosts=9).environments == 9
     assert plan_node(workload_of("ppo, unshared"), cores=2, run_nodes=1, in_hosts=9).environments == 9

@@ -117,7 +117,7 @@ def test_damped_and_delayed_steps_on_a_gpu_reach_the_snapshot_as_on_the_cpu(cuda
 def test_evaluation_on_a_gpu_equals_that_on_the_cpu(
     name: str, cuda: PretendedCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(torch.backends.cudnn.conv, "fp32_precision", "tf32")
+    monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", True)
     config = load_config(None, {"algorithm.name": name, "network.lstm_size": 128 if name == "ppo" else 0})
     given = find_format(config.environment).spec
     observations, begins = (
@@ -134,6 +134,7 @@ def test_evaluation_on_a_gpu_equals_that_on_the_cpu(
         )
     assert [actions.tolist() for actions in one] == [actions.tolist() for actions in other]
     assert torch.backends.cudnn.conv.fp32_precision == "ieee", "as in training"
+    assert not torch.backends.cudnn.allow_tf32, "a user's code can still read it"
 
 
 def test_a_deterministic_run_finds_the_origin_of_its_observations(cuda: PretendedCuda) -> None:

@@ -90,6 +90,7 @@ def build_algorithm(context: Context) -> Algorithm:
     algorithm_class = find_algorithm(settings.name)
     if context.flat.parameters.is_cuda:
         # With TF32, convolutions and LSTMs would round their inputs to 10 bits of mantissa.
+        torch.backends.cudnn.allow_tf32 = False  # ``cudnn.flags`` raises unless this older flag agrees.
         torch.backends.cudnn.conv.fp32_precision = "ieee"
         torch.backends.cudnn.rnn.fp32_precision = "ieee"
     try:
