@@ -9,11 +9,12 @@ import numpy as np
 import pytest
 
 import zpala
-from tests.end_to_end.processes import ZPALA, Process, Processes, column, log_of, vector
+from tests.end_to_end.processes import ZPALA, Process, Processes, log_of, vector
 from tests.environments import tank
 from tests.waiting import LIMIT_S
 from zpala.errors import ExitCode
 from zpala.runs.checkpoints import load_checkpoint
+from zpala.runs.metrics_log import read_rows
 
 PRETENDED = (sys.executable, "-m", "tests.end_to_end.pretended_node")
 TANK = "--env tank.py:Tank --set network.hidden_sizes=[16]"
@@ -101,7 +102,7 @@ def test_pala_finds_the_gpu_averages_with_a_peer_on_the_cpu_and_resumes(gpu: Gpu
     (bias,) = (model[name] for name in model if name.endswith("value.bias"))
     assert abs(bias.item()) > 1e-12, "it begins at 0, and the peer's own learning rate can't move it"
     own = processes.folder / "run/nodes/n0"
-    assert 1 <= max(column(own, "batch/policy_lag_max")) <= 3
+    assert 1 <= max(row.get("batch/policy_lag_max", 0) for row in read_rows(own / "metrics.jsonl")) <= 3
     before = load_checkpoint(own)
     budget = f"--total-env-steps {before.summary.cluster_env_steps + 200}"
     alone = options.replace("--callback until.py:Stop", "--set gossip.wait_for=1")

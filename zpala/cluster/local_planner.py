@@ -1,6 +1,5 @@
 """Applies ``plan_machine`` to the machine of ``zpala launch``, or to its Ray cluster."""
 
-import math
 from contextlib import suppress
 
 import torch
@@ -46,7 +45,7 @@ def nodes_on_ray(config: Config, preflight: PreflightResult | None, cpus: int, g
     # Where the plan has fewer nodes, it gives each more cores, which ``cpus`` rules out.
     nodes = FEW_NODES
     if preflight is not None and room > nodes:
-        machine = Machine(room * cpus, math.ceil(room * gpus), memory_bytes)
+        machine = Machine(room * cpus, room if gpus else 0, memory_bytes)  # The user has sized each share of a GPU.
         workload = Workload(config, preflight.spec, preflight.workers, preflight.simulator)
         nodes = max(nodes, plan_machine(machine, workload, _learning_on(machine, workload)).nodes)
     return _allowed_nodes(config, min(nodes, room) if room else nodes)  # An autoscaler may still make room.
