@@ -86,7 +86,7 @@ def test_a_pattern_without_a_match_lists_the_names() -> None:
 def test_only_the_same_game_takes_the_background(game: str, is_taken: bool) -> None:
     new = network_of(environment_spec("pong"), name="small_cnn", normalize_observations=True)
     old = replace(weights(new), manifest=MANIFEST.model_copy(update={"settings": {"environment.id": "pong"}}))
-    names = old.without_other_background(old.chosen(new, ()), new, game).parameters
+    names = old.adapted_to_game(old.chosen(new, ()), new, game).parameters
     assert ("inputs.normalizer.total" in names) is is_taken
     assert "trunk.hidden.weight" in names
 
@@ -107,9 +107,9 @@ def test_a_button_keeps_its_weights_in_another_game(heads: str, game: str, actio
     old = replace(weights(new), manifest=MANIFEST.model_copy(update={"settings": {"environment.id": "space_invaders"}}))
     head = "policy" if heads == "actor_critic" else "advantage"
     old.parameters[f"{head}.weight"].T[...] = old.parameters[f"{head}.bias"][...] = np.arange(actions)
-    taken = old.without_other_background(old.chosen(new, ()), new, game).parameters
+    taken = old.adapted_to_game(old.chosen(new, ()), new, game).parameters
     assert taken[f"{head}.bias"].tolist() == taken[f"{head}.weight"][:, 0].tolist() == list(rows)
-    trunk = old.without_other_background(old.chosen(new, ["trunk"]), new, game).parameters
+    trunk = old.adapted_to_game(old.chosen(new, ["trunk"]), new, game).parameters
     assert torch.equal(trunk["trunk.hidden.0.weight"], taken["trunk.hidden.0.weight"])
 
 

@@ -7,6 +7,7 @@ The user's algorithm is a subclass of ``Algorithm`` on this machine, in a file
 import difflib
 import inspect
 from collections.abc import Mapping
+from typing import Any
 
 import torch
 
@@ -90,9 +91,9 @@ def build_algorithm(context: Context) -> Algorithm:
     algorithm_class = find_algorithm(settings.name)
     if context.flat.parameters.is_cuda:
         # With TF32, convolutions and LSTMs would round their inputs to 10 bits of mantissa.
-        torch.backends.cudnn.allow_tf32 = False  # ``cudnn.flags`` raises unless this older flag agrees.
-        torch.backends.cudnn.conv.fp32_precision = "ieee"
-        torch.backends.cudnn.rnn.fp32_precision = "ieee"
+        cudnn: Any = torch.backends.cudnn
+        cudnn.allow_tf32 = False  # ``cudnn.flags`` raises unless this older flag agrees.
+        cudnn.conv.fp32_precision = cudnn.rnn.fp32_precision = "ieee"
     try:
         return algorithm_class(context)
     except Exception as error:

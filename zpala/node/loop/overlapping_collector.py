@@ -153,4 +153,5 @@ class OverlappingCollector(SteppingCollector):
 
 def _completion(device: torch.device) -> Callable[[], bool]:
     """Returns a function that tells, without waiting, whether the GPU has done the learner's work so far."""
-    return torch.cuda.current_stream(device).record_event().query
+    is_done: Callable[[], bool] = torch.cuda.current_stream(device).record_event().query
+    return is_done

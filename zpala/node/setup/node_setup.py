@@ -152,7 +152,7 @@ class NodeSetup:
         if config.run.init_from is not None and is_new:
             trained = weights(config.run.init_from)
             chosen = trained.chosen(self.algorithm.network, config.run.init_parts)
-            self.initial = trained.without_other_background(chosen, self.algorithm.network, config.environment.id)
+            self.initial = trained.adapted_to_game(chosen, self.algorithm.network, config.environment.id)
             if config.run.init_state:
                 self.origin = trained.whole_state(manifest, self.algorithm.network)
             else:

@@ -134,7 +134,7 @@ class InitialWeights:
             for name, parameter in block.named_parameters(prefix)
         }
 
-    def without_other_background(self, source: SavedState, network: Network, env_id: str) -> SavedState:
+    def adapted_to_game(self, source: SavedState, network: Network, env_id: str) -> SavedState:
         """Adapts ``source`` to the Atari game ``env_id``, if the earlier run has played another one.
 
         It gives each button the weights that it had before. It also drops the background image of the input normaliser,

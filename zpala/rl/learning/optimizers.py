@@ -32,8 +32,8 @@ class _Group:
 class _Step(NamedTuple):
     """The numbers for one optimiser step on one slice of the flat vector. Tensors are f32 scalars on the device."""
 
-    index: int  # the slice's earlier steps. It may decide which operations run, as far as ``Optimizer.variant`` says.
-    number: float | Tensor  # index + 1, for arithmetic
+    earlier: int  # The slice's steps so far. Whatever depends on this number must be part of ``Optimizer.variant``.
+    number: float | Tensor  # earlier + 1, for arithmetic
     lr: float | Tensor
     warm_up: float | Tensor  # the factor of ``lr`` in the first steps
     least_damping: float | Tensor  # 1 / ``Optimizer.lr_multiplier``
@@ -165,10 +165,10 @@ class Optimizer(ABC):
         for part, period, lr_factor in self._parts():
             own = step if lr_factor == 1.0 else step._replace(lr=step.lr * lr_factor)
             if period > 1:
-                index = step.index // period
+                index = step.earlier // period
                 number, _, warm_up, _ = self._numbers(index, 0.0)
-                own = own._replace(index=index, number=number, warm_up=warm_up)
-            if step.index % period == 0:
+                own = own._replace(earlier=index, number=number, warm_up=warm_up)
+            if step.earlier % period == 0:
                 self._update(target[part], gradients[part], part, own)
 
     @abstractmethod
@@ -347,9 +347,9 @@ class Soap(Adam):
             rotated[span] = gradients[span]
         for matrix in matrices:
             gradient = matrix.of(gradients, part.start)
-            if step.index % self.COVARIANCE_PERIOD == 0:
+            if step.earlier % self.COVARIANCE_PERIOD == 0:
                 matrix.covariance.addmm_(gradient.T, gradient, beta=self.BETA2)
-            if step.index % self.BASIS_PERIOD == 0 and not is_planned:
+            if step.earlier % self.BASIS_PERIOD == 0 and not is_planned:
                 self._improve_basis(matrix)
             torch.mm(gradient, matrix.basis, out=matrix.of(rotated, part.start))
         changes = self._changes[part].zero_()
