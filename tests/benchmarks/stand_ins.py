@@ -121,7 +121,8 @@ def main():
     for name, stand_in in stand_ins.items():
         patch(name, stand_in).start()
     print(f"The stand-in emulators alone make {CORES / GAME_STEP_S:,.0f} env_steps/s.")
-    bench(load_config(None, {"environment.id": "ALE/Breakout-v5", "node.device": "cpu", "node.overlap": overlaps}))
+    settings = {"node.device": "cpu", "node.threads": CORES, "node.overlap": overlaps}
+    bench(load_config(None, {"environment.id": "ALE/Breakout-v5", **settings}))
 
 
 if __name__ == "__main__":

@@ -1,8 +1,11 @@
 """Settings of a node's process."""
 
+import os
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
-from zpala.system.process_tuning import keep_freed_memory
+from zpala.system.process_tuning import keep_freed_memory, with_low_priority
 
 MMAP_THRESHOLD, TRIM_THRESHOLD = -3, -1  # glibc's malloc.h
 
@@ -26,3 +29,13 @@ def test_a_refused_threshold_is_lowered_or_nothing_is_changed(largest: int, acce
 
     keep_freed_memory(mallopt)
     assert settings == accepted
+
+
+def test_only_the_threads_of_the_created_object_get_a_low_priority() -> None:
+    def priority_of_a_new_thread() -> int:
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(os.nice, 0).result()
+
+    before = os.nice(0)
+    assert with_low_priority(priority_of_a_new_thread) == min(before + 10, 19)
+    assert os.nice(0) == before

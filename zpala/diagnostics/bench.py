@@ -68,7 +68,7 @@ def bench(config: Config, *, as_json: bool = False) -> int:
         stopwatch.record(totals)
         if stopwatch.speed is not None:
             # Print the report now, because a node exits its process if an environment doesn't close in time.
-            print_result(report(config, stopwatch.speed, facts, as_json=as_json))
+            print_result(report(config.with_num_envs(totals.num_envs), stopwatch.speed, facts, as_json=as_json))
             raise StopTraining
 
     with (

@@ -5,6 +5,7 @@ import os
 import resource
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import numpy as np
@@ -15,6 +16,7 @@ from zpala.system.cgroups import available_cores, reserved_cores
 # The longest time that a thread keeps the GIL. It is short, so that the proxy thread answers within
 # milliseconds.
 SWITCH_INTERVAL_S = 0.0002
+_LOW_PRIORITY = 10
 _TRIM_THRESHOLD = -1  # M_TRIM_THRESHOLD and M_MMAP_THRESHOLD of glibc's malloc.h
 _MMAP_THRESHOLD = -3
 _LARGEST_KEPT_BYTES = (2**30, 2**25)  # older glibc refuses more than half of a 64 MiB heap
@@ -46,6 +48,13 @@ def flush_denormals() -> None:
     for dtype in (np.float32, np.float64):
         np.finfo(dtype)  # Older versions of NumPy compute these limits once, and warn if a denormal one is 0.
     torch.set_flush_denormal(True)
+
+
+def with_low_priority[Result](create: Callable[[], Result]) -> Result:
+    """Returns ``create()``. The threads that it starts yield their cores to the other threads of this process."""
+    # On Linux, each thread has its own priority, which new threads inherit and only root can raise again.
+    with ThreadPoolExecutor(1, initializer=os.nice, initargs=(_LOW_PRIORITY,)) as thread:
+        return thread.submit(create).result()
 
 
 def keep_freed_memory(mallopt: Callable[[int, int], int] | None = None) -> None:

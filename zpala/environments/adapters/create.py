@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import gymnasium
@@ -25,6 +26,7 @@ from zpala.environments.wrapping.wrappers import wrap, wrap_agents, wrapper_labe
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.action_spaces import Box
 from zpala.system.global_state import preserve_global_state
+from zpala.system.process_tuning import with_low_priority
 from zpala.system.user_code.pickled_objects import registrations_of
 from zpala.system.user_code.signatures import signature_of
 
@@ -80,11 +82,12 @@ def takes_instance(env_id: str) -> bool:
 
 
 def create_simulator(
-    settings: EnvironmentConfig, instance: Instance, num_envs: int = 1, threads: int = 1
+    settings: EnvironmentConfig, instance: Instance, num_envs: int = 1, threads: int = 1, *, yields_cores: bool = False
 ) -> EnvAdapter:
     """Creates one environment instance inside its wrappers. Call it in the thread that will step it.
 
-    ``num_envs`` is the size of a vector environment, and ``threads`` applies only to Atari games.
+    ``num_envs`` is the size of a vector environment, and ``threads`` applies only to Atari games. With
+    ``yields_cores``, these threads don't delay the thread that chooses actions for other games meanwhile.
     """
     named = resolve(settings.id)
     if isinstance(named, AtariGame):
@@ -93,7 +96,8 @@ def create_simulator(
         if settings.action_memory:
             raise UnsupportedEnvironment("action_memory doesn't work for Atari games, whose frames are stacked instead")
         if is_vector(settings):
-            return AtariVectorAdapter(atari_vector(named.rom, num_envs, threads, settings), settings)
+            games = partial(atari_vector, named.rom, num_envs, threads, settings)
+            return AtariVectorAdapter(with_low_priority(games) if yields_cores else games(), settings)
         with _constructing(settings.id):
             return SingleAtariAdapter(named.rom, settings)
     if settings.life_loss:

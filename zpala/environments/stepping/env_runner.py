@@ -54,6 +54,7 @@ class RunnerSpec(NamedTuple):
     size: int = 1  # the number of environments in each environment instance
     threads: int = 1  # for Atari games
     avoids_main_thread: bool = False  # A worker calls the instances outside its main thread, as an actor would.
+    yields_cores: bool = False  # see ``create_simulator``
 
 
 class EnvStartRequest(NamedTuple):
@@ -228,7 +229,9 @@ class EnvRunner:
             _seed_global_generators(start.seeds[0] % 2**31)
         if number not in self._simulators:
             with self._programs.started_by(number):
-                created = create_simulator(job.settings, start.instance, job.size, job.threads)
+                created = create_simulator(
+                    job.settings, start.instance, job.size, job.threads, yields_cores=job.yields_cores
+                )
             _claim(created)
             self._simulators[number] = created
         simulator = self._simulators[number]

@@ -173,7 +173,9 @@ class EnvironmentPool:
         for first, last in pairwise(count * number // actors for number in range(actors + 1)):
             actor = options.kept if first == 0 else None
             if actor is None:
-                job = RunnerSpec(settings, last - first, self._size, options.threads, options.avoids_main_thread)
+                job = RunnerSpec(
+                    settings, last - first, self._size, options.threads, options.avoids_main_thread, actors > 1
+                )
                 actor = threads.actor(job, self.uses_workers, self._limits)
             self.groups.append(ActorEnvGroup(actor, range(first, last), self._retry_states[first:last]))
 

@@ -54,6 +54,7 @@ class BenchmarkTotals(NamedTuple):
     rollout_env_steps: int  # in the current rollout so far
     rollout_steps: int  # the same per environment or agent, rounded down
     num_steps: int  # steps per environment or agent in a full rollout
+    num_envs: int = 1  # The plan may have given the node another number than the settings.
 
 
 class _Stopwatch:
@@ -270,6 +271,7 @@ class MetricsAggregator:
             rollout_env_steps=self.progress.open_env_steps,
             rollout_steps=self.progress.open_env_steps // rollout.num_envs,
             num_steps=rollout.num_steps,
+            num_envs=rollout.num_envs // rollout.spec.agents,
         )
         self.watch(totals)
 

@@ -50,7 +50,8 @@ def with_earlier_defaults(config: Config, command: Command, rendezvous: Path | N
             # Otherwise a command that can't continue the run after all would start a new one with its defaults.
             directory = {} if is_named or command.seeds else {"run.directory": str(run)}
             return _keeping(config, command, run, kept, directory)
-    if config.run.init_state and (source := config.run.init_from) is not None:
+    source = config.run.init_from
+    if config.run.init_state and source is not None:
         with suppress(Error):  # The node reports it.
             manifest = manifest_of(*load_agents([source])[0])
             return _keeping(config, command, source, _changed_defaults(config, command, manifest), {})

@@ -120,8 +120,9 @@ class NodeSetup:
         self.device = self._device_choice.device
         self._workload = Workload(config, self.spec, self.preflight.workers, self.preflight.simulator)
         self.plan = plan_node(self._workload, cores, nodes, self.host.num_envs, has_gpu=self.device.type == "cuda")
-        # Several threads help only if idle threads sleep; see ``prepare_import``.
-        if config.node.threads == "auto" and os.environ.get("OMP_WAIT_POLICY", "").upper() != "PASSIVE":
+        # Several threads of PyTorch help only if idle ones sleep; see ``prepare_import``. With a GPU, it needs none.
+        threads_sleep = os.environ.get("OMP_WAIT_POLICY", "").upper() == "PASSIVE"
+        if config.node.threads == "auto" and self.device.type == "cpu" and not threads_sleep:
             self.plan = self.plan._replace(threads=1)
         self.run_config = config.with_workers(self.plan.workers)
         self.config = self.run_config.with_num_envs(self.plan.environments)  # the settings of this node
