@@ -1,5 +1,6 @@
 """Values of a Python program as settings."""
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -125,3 +126,25 @@ def test_a_list_that_contains_itself_is_refused():
     grid.append(grid)
     with pytest.raises(ConfigError, match=r"^environment\.args: .* more than 50 levels"):
         as_settings({"environment.args": {"grid": grid}})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["Shelf/Pole-v0", "{folder}/shelf_factory.py:make"])
+def test_an_environment_keeps_its_name_after_the_program_has_created_it(name, tmp_path, monkeypatch):
+    """Otherwise the seeds of a script that plays each trained agent would count as different experiments."""
+    (tmp_path / "shelf_of_poles.py").write_text(
+        f"import gymnasium\ngymnasium.register('Shelf/Pole-v0', **{SHORT_POLE})\ndef register(): pass\n"
+    )
+    (tmp_path / "shelf_factory.py").write_text(
+        "import gymnasium\ndef make():\n    import shelf_of_poles\n    return gymnasium.make('Shelf/Pole-v0')\n"
+    )
+    (metadata := tmp_path / "shelf-1.0.dist-info").mkdir()
+    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: shelf\nVersion: 1.0\n")
+    (metadata / "entry_points.txt").write_text("[gymnasium.envs]\nShelf = shelf_of_poles:register\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    name = name.format(folder=tmp_path)
+    with mock.patch.dict(gymnasium.registry):
+        create_simulator(EnvironmentConfig(id=name), Instance(0, tmp_path))
+        settings = as_settings({"environment.id": name})
+    del sys.modules["shelf_of_poles"]
+    assert settings == {"environment.id": name}

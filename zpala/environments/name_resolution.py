@@ -180,12 +180,15 @@ def _registered_by(module: ModuleType, env_id: str) -> str:
     )
 
 
+def plugins_of(env_id: str) -> metadata.EntryPoints:
+    """Returns the installed Gymnasium plugins for the namespace of an id such as "MinAtar/Breakout-v1"."""
+    return metadata.entry_points(group="gymnasium.envs", name=env_id.partition("/")[0])
+
+
 def _register_plugin(env_id: str) -> None:
-    """Loads the Gymnasium plugin for the namespace of an id such as "MinAtar/Breakout-v1"."""
     if env_id in gymnasium.registry:
         return
-    namespace = env_id.partition("/")[0]
-    for plugin in metadata.entry_points(group="gymnasium.envs", name=namespace):
+    for plugin in plugins_of(env_id):
         try:
             plugin.load()()
         except Exception as error:  # A plugin can raise anything.

@@ -4,21 +4,23 @@ A node is a new process, so it lacks an id that the program has registered, or h
 program has changed. A registration doesn't record who made it, so the registry is compared with that of a new process.
 """
 
+import importlib
 import re
 import subprocess
+import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from multiprocessing.connection import Connection
 
-import ale_py  # noqa: F401  # The import registers the Atari ids.
 import gymnasium
 
+from zpala.environments.name_resolution import plugins_of, resolve
 from zpala.errors import ConfigError
 from zpala.system.child_process import START_LIMIT_S, ChildProcess
 from zpala.system.user_code.file_importer import source_bytes
 from zpala.system.user_code.pickled_objects import mentioned_ids
 from zpala.system.user_code.references import CodeReference
-from zpala.system.user_code.source_discovery import source_files
+from zpala.system.user_code.source_discovery import imported_modules, source_files
 
 # The same function or class has another address and module name in another process.
 _PROCESS_SPECIFIC = re.compile(r" at 0x[0-9a-f]+|(?<=<class ')[\w.]+\.")
@@ -39,13 +41,14 @@ def ids_only_here(env_id: str, args: Mapping[str, object]) -> list[str]:
         return []
     # The first comparison is much faster, because it imports neither PyTorch nor the user's code.
     differing = _differing(used, after_loading=None)
-    return _differing(differing, after_loading=env_id) if differing and reference.place else differing
+    has_plugin = bool(plugins_of(env_id))
+    return _differing(differing, after_loading=env_id) if differing and (reference.place or has_plugin) else differing
 
 
 def _differing(ids: list[str], *, after_loading: str | None) -> list[str]:
     """Returns the ``ids`` that a new process registers differently or not at all."""
     null = subprocess.DEVNULL
-    with ChildProcess(_send_registrations, ids, after_loading, stdout=null, stderr=null) as child:
+    with ChildProcess(_send_registrations, ids, after_loading, set(sys.modules), stdout=null, stderr=null) as child:
         fresh = {}
         with suppress(EOFError):  # The user's code has crashed, which the preflight check will report.
             if child.connection.poll(START_LIMIT_S):
@@ -53,13 +56,21 @@ def _differing(ids: list[str], *, after_loading: str | None) -> list[str]:
     return [env_id for env_id, description in _describe(ids).items() if fresh.get(env_id) != description]
 
 
-def _send_registrations(connection: Connection, ids: list[str], env_id: str | None) -> None:
-    if env_id is not None:
-        from zpala.environments.name_resolution import resolve
-
-        with suppress(ConfigError):
-            resolve(env_id)
-    connection.send(_describe(ids))
+def _send_registrations(connection: Connection, ids: list[str], env_id: str | None, imported: set[str]) -> None:
+    """Describes the ``ids`` as a node with the environment ``env_id`` has them. The caller has ``imported`` modules."""
+    if env_id is None:
+        connection.send(_describe(ids))
+        return
+    with suppress(ConfigError):
+        resolve(env_id)
+    descriptions = _describe(ids)
+    # A factory may import the package that registers its id only when it is called.
+    if len(descriptions) < len(ids):
+        names = imported_modules([env_id])
+        for module in sorted(imported & {*names, *(name.rpartition(".")[0] for name in names)}):
+            with suppress(ImportError):
+                importlib.import_module(module)
+    connection.send(_describe(ids) | descriptions)
 
 
 def _describe(ids: list[str]) -> dict[str, str]:
