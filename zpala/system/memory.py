@@ -64,6 +64,8 @@ def _cgroup_limits(root: Path) -> Iterator[tuple[int, int]]:
                         name, _, count = line.partition(" ")
                         if name in (f"{prefix}inactive_file", f"{prefix}active_file", "slab_reclaimable"):
                             used -= int(count)
+                    # Version 1 counts only all kernel memory. Its unreclaimable part, such as page tables, is small.
+                    used -= int((folder / "memory.kmem.usage_in_bytes").read_text())
                 yield limit, max(0, used)
 
 
