@@ -254,7 +254,11 @@ def plot_episode(
     stochastic: bool | None = None,
     seed: int = 0,
     controller: Code | ArrayLike | None = None,
+    env: Code | None = None,
     env_args: Mapping[str, object] | None = None,
+    algorithm: Code | None = None,
+    network: Code | None = None,
+    wrappers: Sequence[Code] | None = None,
     trust: bool = False,
 ) -> Path:
     """Draws one new episode of the agent and of the controller over time, as ``zpala plot --episode`` does.
@@ -271,7 +275,11 @@ def plot_episode(
             ``run.eval_stochastic`` decides.
         seed: Seed of the episode, which is the same for the agent and the controller.
         controller: Another controller to compare with.
+        env: An environment that replaces the run's.
         env_args: Arguments of the environment that differ from the run's.
+        algorithm: An algorithm class that replaces the run's.
+        network: A network class that replaces the run's.
+        wrappers: Wrappers that replace the run's.
         trust: Whether to execute the code that the run names, even if you have not trained the run
             on this machine.
 
@@ -289,7 +297,7 @@ def plot_episode(
     """
     file = result_path(Path(run), "episode.png") if out is None else Path(out)
     patterns = [show] if isinstance(show, str) else show
-    overrides = _overrides(None, None, None, env_args, controller)
+    overrides = _overrides(env, algorithm, network, env_args, controller, wrappers)
     draw_episode(
         Path(run), file, show=patterns, seed=index(seed), stochastic=stochastic, overrides=overrides, trust=trust
     )
@@ -308,6 +316,7 @@ def video(
     algorithm: Code | None = None,
     network: Code | None = None,
     wrappers: Sequence[Code] | None = None,
+    controller: Code | None = None,
     env_args: Mapping[str, object] | None = None,
     trust: bool = False,
 ) -> Path:
@@ -328,6 +337,7 @@ def video(
         algorithm: An algorithm class that replaces the run's.
         network: A network class that replaces the run's.
         wrappers: Wrappers that replace the run's.
+        controller: The controller that the policy corrects, if another version of Python has pickled the run's.
         env_args: Arguments of the environment that differ from the run's.
         trust: Whether to execute the code that the run names, even if you have not trained the run
             on this machine.
@@ -345,7 +355,7 @@ def video(
         zpala.video("runs/latest", "agent.mp4", episodes=3)
         ```
     """
-    overrides = _overrides(env, algorithm, network, env_args, wrappers=wrappers)
+    overrides = _overrides(env, algorithm, network, env_args, controller, wrappers)
     file = result_path(Path(run), "video.mp4") if out is None else Path(out)
     record_video(
         Path(run),

@@ -126,6 +126,7 @@ def test_eval_plot_video_and_export_take_the_runs(project: dict[str, Any]) -> No
         assert evaluation.greedy == stored["greedy"]
     assert zpala.plot([f"runs/{name}" for name in RUNS], "curves.png").stat().st_size
     assert zpala.video("runs/pala", "pala.gif", trust=True).stat().st_size
+    assert zpala.plot_episode("runs/lambda", "episode.png", env=named_env("lambda"), trust=True).stat().st_size
     export(Path("runs/lambda"), Path("lambda.onnx"), env=named_env("lambda"), trust=True)
     assert Path("lambda.onnx").stat().st_size
 
