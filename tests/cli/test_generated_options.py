@@ -76,3 +76,8 @@ def test_an_overridden_value_is_reported(run, options, name):
     status, _, error = run("config", "show", *options.split())
     assert status == 0
     assert re.fullmatch(rf"zpala: {name} is given more than once, as 1\W.*2\. Using 2\.\n", error)
+
+
+def test_an_overridden_value_is_reported_for_a_trained_run_too(run, tmp_path):
+    _, _, error = run("eval", str(tmp_path), "--env-arg", "size=1", "--env-arg", "size=2")
+    assert "environment.args.size is given more than once" in error

@@ -85,6 +85,11 @@ def test_targets_are_the_return_or_metrics_of_the_environment(tmp_path: Path) ->
             load_config(None, dict([parse_argument("run.target", text)]))
 
 
+def test_a_list_that_is_too_deep_to_parse_does_not_become_a_string():
+    with pytest.raises(ConfigError, match="more than 50 levels"):
+        parse_argument("environment.args", "grid=" + "[" * 5000 + "]" * 5000)
+
+
 def test_environment_arguments_are_named() -> None:
     assert parse_argument("environment.args", "size=8") == ("environment.args.size", 8)
     assert parse_assignment('environment.args={"size": 8}') == ("environment.args", {"size": 8})

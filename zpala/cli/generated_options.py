@@ -40,7 +40,7 @@ def with_settings(*keywords: str) -> Callable[[Callable[..., None]], Callable[..
         def wrapper(assignments: list[str] | None, **values: Any) -> None:
             given = [*_settings({keyword: values.pop(keyword) for keyword in annotations})]
             given += map(parse_assignment, assignments or ())
-            command(**values, overrides=_overrides(given))
+            command(**values, overrides=last_values(given))
 
         # Typer derives the options of a command from its signature.
         declared = inspect.signature(command, eval_str=True).parameters.values()
@@ -81,7 +81,7 @@ def _settings(options: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
             yield setting, value
 
 
-def _overrides(given: Iterable[tuple[str, object]]) -> dict[str, object]:
+def last_values(given: Iterable[tuple[str, object]]) -> dict[str, object]:
     """Returns the last value of each setting, and reports the others."""
     overrides: dict[str, object] = {}
     for setting, value in given:

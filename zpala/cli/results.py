@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from zpala.cli.generated_options import last_values
 from zpala.cli.parameters import Json, Trust, path_argument, path_option
 from zpala.config.cli_options import PLAYING_CODE, parse_argument, parse_assignment, parse_value
 from zpala.errors import ConfigError
@@ -274,12 +275,12 @@ def _overrides(
     env: str | None, code: list[str] | None, env_args: list[str] | None = None, controller: str | None = None
 ) -> dict[str, object]:
     """Converts ``--env``, ``--set``, ``--env-arg`` and ``--controller`` to settings that replace the trained run's."""
-    overrides = dict(map(parse_assignment, code or []))
-    if others := sorted(overrides.keys() - PLAYING_CODE):
+    given = [parse_assignment(text) for text in code or []]
+    if others := sorted(dict(given).keys() - PLAYING_CODE):
         raise ConfigError(f"--set {others[0]}: a trained run takes only {', '.join(PLAYING_CODE)}.")
-    overrides.update(parse_argument("environment.args", text) for text in env_args or [])
+    given += [parse_argument("environment.args", text) for text in env_args or []]
     if env is not None:
-        overrides["environment.id"] = env
+        given.append(("environment.id", env))
     if controller is not None:
-        overrides["environment.controller"] = parse_value(controller)
-    return overrides
+        given.append(("environment.controller", parse_value(controller)))
+    return last_values(given)

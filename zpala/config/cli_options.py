@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, get_origin
 from zpala.config.score_metrics import AT_LEAST, AT_MOST, RETURN
 from zpala.config.sections import fields
 from zpala.config.settings_source import SettingsSource
-from zpala.config.toml_files import restore_none
+from zpala.config.toml_files import TOO_DEEP, restore_none
 from zpala.errors import ConfigError
 
 
@@ -152,7 +152,11 @@ def parse_value(text: str) -> object:
         # values such as "1, 2", give an error or a list of another length.
         try:
             parsed = read(f"[{text}, 0]")
-        except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
+        except RecursionError:
+            if read is _read_toml:  # Python's parser also recurses on long text such as a path.
+                raise ConfigError(f"{text[:20]}...: {TOO_DEEP}. Flatten it.") from None
+            continue
+        except ValueError, SyntaxError, TypeError, MemoryError:
             continue
         if len(parsed) == 2 and not isinstance(parsed[0], date | time):
             return parsed[0]
