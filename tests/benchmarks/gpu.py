@@ -10,7 +10,8 @@ cpu         the same command with --device cpu, for its speed
 breakout    the same for Breakout and 300; it runs only if it is named
 
 Times count from the start of the command. Each part is added to one JSON file at once. That file describes the
-machine's hardware, and you can send it with a report. The exit status is 1 if a check or a run has failed.
+machine's hardware, and you can send it with a report. The exit status is 1 if a check or a run has failed. The
+last line also says whether the goals for speed and return are met, which a small machine may miss.
 """
 
 import argparse
@@ -43,12 +44,16 @@ from zpala.system.device_choice import try_device
 PONG = ROOT / "examples/pong.toml"
 BREAKOUT_BUDGET = 5_000_000
 CURVE_POINTS = 40
+CHECKS_LIMIT_S = 200
+EMULATORS_SHARE = 0.8  # A node should make at least this share of its emulators' rate.
 
 
 def checks(seed):
     command = [sys.executable, "-m", "pytest", "-q", "-m", "cuda", "-n", str(min(8, available_cores()))]
     files = [path for path in (ROOT / "tests").rglob("test_*.py") if "mark.cuda" in path.read_text()]
-    done = subprocess.run([*command, *files], cwd=ROOT, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [*command, *files], cwd=ROOT, capture_output=True, text=True, timeout=CHECKS_LIMIT_S, check=False
+    )
     lines = (done.stdout + done.stderr).splitlines()
     return {"summary": lines[-1]} | ({"failure": lines[-300:]} if done.returncode else {})
 
@@ -91,6 +96,10 @@ def launch(options, limit_s, level=np.inf):
                         reached = reached or rows[-1]
             has_failed = bool(process.poll()) or len(rows) < 3
             process.send_signal(signal.SIGTERM)
+            try:
+                process.wait(20)
+            finally:
+                process.kill()
         output.seek(0)
         lines = output.read().splitlines()
     result = {"command": " ".join(["zpala launch", *map(str, options)])}
@@ -113,7 +122,7 @@ def launch(options, limit_s, level=np.inf):
 
 
 def pong(seed):
-    return launch(["examples/pong.toml", "--device", "cuda", "--seed", seed], 300, level=18)
+    return launch(["examples/pong.toml", "--device", "cuda", "--seed", seed], 240, level=18)
 
 
 def cpu(seed):
@@ -141,14 +150,23 @@ def main():
     names = options.parts or ["checks", "emulators", "pong", "cpu"]
     for name in names:
         began = time.monotonic()
-        report[name] = PARTS[name](options.seed) | {"part_s": round(time.monotonic() - began)}
+        try:
+            report[name] = PARTS[name](options.seed) | {"part_s": round(time.monotonic() - began)}
+        except subprocess.TimeoutExpired as error:
+            report[name] = {"failure": [f"it has not ended within {error.timeout:.0f} s"]}
         options.json.write_text(json.dumps(report) + "\n")
         print(f"{name}:", {key: value for key, value in report[name].items() if key not in ("curve", "failure")})
         print(*report[name].get("failure", ()), sep="\n", flush=True)
-    if "sps" in report.get("pong", {}) and "emulators" in report:
-        print(f"The node makes {report['pong']['sps'] / report['emulators']['sps']:.2f} of its emulators' rate.")
     failed = [name for name in names if "failure" in report[name]]
-    print(f"{'Failed: ' + ', '.join(failed) if failed else 'Passed'}. The results are in {options.json}.")
+    verdict = [f"Failed: {', '.join(failed)}." if failed else "Nothing has failed."]
+    if "sps" in report.get("pong", {}) and "sps" in report.get("emulators", {}):
+        share = report["pong"]["sps"] / report["emulators"]["sps"]
+        verdict.append(f"The node makes {share:.2f} of its emulators' rate; the goal is {EMULATORS_SHARE}.")
+    for name in ("pong", "breakout"):
+        if name in names and name not in failed:
+            seconds = report[name]["reached_s"]
+            verdict.append(f"{name.title()} {f'took {seconds:.0f} s' if seconds else 'has missed its return'}.")
+    print(*verdict, f"The results are in {options.json}.")
     sys.exit(bool(failed))
 
 

@@ -22,6 +22,7 @@ from zpala.node.setup.preflight import check_environment
 from zpala.node.state.averaged_model import TrainingStateAdapter
 from zpala.node.state.training_state import TrainingState
 from zpala.rl.algorithm_lookup import ALGORITHMS
+from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.learning.algorithm import learn_from
 from zpala.rl.learning.cuda_graphs import GraphExecutor
 from zpala.rl.learning.off_policy import OffPolicy
@@ -318,3 +319,20 @@ def test_nodes_agree_on_the_labels_of_stored_objects() -> None:
 
     assert stored("here") != stored("there")
     assert agreed(environment=stored("here")) == agreed(environment=stored("there"))
+
+
+class OwnSettings(A2C):
+    class Settings(A2CSettings):
+        gae_lambda: float = 0.9
+
+
+class OwnActions(A2C):
+    def act(self, rollout, t, start, stop):
+        return torch.zeros(stop - start, dtype=torch.int64)
+
+
+@pytest.mark.parametrize(("name", "steps"), [("OwnSettings", 3), ("OwnActions", 1)])
+def test_a_subclass_makes_several_steps_only_if_a2c_stores_its_probabilities(name, steps):
+    settings = {"algorithm.name": f"{__name__}:{name}", "algorithm.envs_per_step": 4, "environment.num_envs": 15}
+    config = load_config(None, settings)
+    assert create_algorithm(config, specification(config.environment), 0, torch.device("cpu")).steps_per_update == steps

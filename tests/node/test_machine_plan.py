@@ -259,6 +259,7 @@ def test_small_networks_for_vectors_stay_on_the_cpu(task: str, settings: dict[st
         (2, 1, {}, "1 node, 16 games, 2 groups"),
         (64, 2, {}, "2 node, 128 games, 4 groups"),
         (16, 1, {"environment.num_envs": 48}, "1 node, 48 games, 2 groups"),
+        (16, 1, {"environment.num_envs": 16}, "1 node, 16 games, 2 groups"),
         (16, 1, {"run.deterministic": True}, "1 node, 16 games, 2 groups"),
         (16, 1, {"algorithm.envs_per_step": None}, "4 node, 8 games, 2 groups"),
         (16, 0, {}, "16 node, 4 games, 1 groups"),

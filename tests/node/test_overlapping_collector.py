@@ -134,8 +134,10 @@ def test_a_failure_of_the_environments_leaves_the_update_whole():
 @pytest.mark.parametrize("settings", [{}, LSTM], ids=["plain", "lstm"])
 def test_the_graphs_of_a_deterministic_gpu_node_learn_as_the_cpu_does(cuda, settings):
     settings = settings | {"run.deterministic": True, "algorithm.optimizer": "adam", "algorithm.optimizer_epsilon": 0.1}
-    node = Node(settings, CUDA)
-    torch.testing.assert_close(node.trained(8), Node(settings).trained(8), rtol=1e-3, atol=1e-4)
+    node, reference = Node(settings, CUDA), Node(settings)
+    for limit in (np.inf, 0.9, 0.5):  # Peers change it.
+        node.algorithm.network.inputs.limit = reference.algorithm.network.inputs.limit = limit
+        torch.testing.assert_close(node.trained(4), reference.trained(4), rtol=1e-3, atol=1e-4)
     assert node.algorithm.executor.recorded.keys() == {"A2C._steps", "Algorithm._observe"}
 
 

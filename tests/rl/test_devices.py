@@ -66,6 +66,7 @@ def known_waits(optimizer_steps: int) -> Counter[str]:
             **dict.fromkeys(
                 ("", "learn_from", "Algorithm.minimize", "Algorithm.minimize.<locals>.<dictcomp>"), 100
             ),  # callers of the example's functions
+            "_update_normalizer": 2,  # Without graphs, it uploads the observations and their mask.
             **dict.fromkeys(every_step, optimizer_steps + 1),
             "PPO.update": optimizer_steps + 2,  # the explained variance, and a last gradient that exceeds ``target_kl``
         }

@@ -66,6 +66,10 @@ def load_config(
     sources = _without_values_for_others(sources, label, algorithm)
     if with_preset:
         sources[-1] = _adapt_atari_preset(sources, algorithm)
+    if with_preset and any("environment.num_envs" in source.values for source in sources[:-1]):
+        # The plan must not add games to the user's number.
+        values = {key: 0 if key == "node.games_per_core" else value for key, value in sources[-1].values.items()}
+        sources[-1] = replace(sources[-1], values=values)
     if with_preset and is_stored:
         # The values are explicit, so that the nodes don't take the preset's when they read config.toml.
         defaults = field_defaults(algorithm.Settings)

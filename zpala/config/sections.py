@@ -255,6 +255,12 @@ class NodeConfig(Section):
         description="Number of environments on this node, if it differs from environment.num_envs. "
         "With ppo, the run's batch stays the same. By default, envs=N in hosts.txt applies.",
     )
+    games_per_core: int = Field(
+        0,
+        ge=0,
+        description="With a GPU and overlap, play at least this number of Atari games for each core, but at most 128 "
+        "in all. A preset's value doesn't apply if you give a number of environments.",
+    )
     threads: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         "auto",
         description="Number of threads of PyTorch and of the Atari emulator. auto: this "

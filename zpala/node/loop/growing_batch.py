@@ -10,7 +10,7 @@ achieves limit its learning rate. ``ExchangeQuota`` in ``gossip/partners.py`` pa
 
 A step is meant for the average, and is far too long for the small batch from which it came. So a node with peers delays
 each step by one update (``Optimizer.delay_steps``). Its snapshots contain the step at once, and an exchange usually
-averages it before the node acts with it.
+averages it before the node acts with it. Of an update with several optimiser steps, only the last one waits for that.
 """
 
 import math

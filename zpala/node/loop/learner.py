@@ -16,7 +16,7 @@ LONG_UPDATE_S = 1.0
 
 
 class _RoundAbandonedError(Exception):
-    """Abandons a rollout before its update, because the run is over or a peer's model has replaced this node's."""
+    """Leaves a round before its update, because the run is over or a peer's model has replaced this node's."""
 
 
 class Learner:
@@ -96,7 +96,8 @@ class Learner:
     def _after_optimizer_step(self) -> None:
         self._strategy.stepped(self._link)
         # The first step may be the update's only one, and peers must not get its result before the version counts it.
-        if self._has_stepped:
+        # A2C's several steps have all been made by the time of these calls.
+        if self._has_stepped and self._updates.algorithm.steps_per_update == 1:
             self._serve_if_due()
         self._has_stepped = True
 

@@ -13,6 +13,7 @@ import torch
 from zpala.config.sections import Config
 from zpala.experience.strategies.strategy import GossipLink
 from zpala.gossip.partners import exchanges_per_update
+from zpala.gossip.snapshots import MAX_QUEUED
 from zpala.node.loop import growing_batch
 from zpala.node.loop.learning_rate_factor import LearningRateFactor
 from zpala.rl.algorithm_lookup import find_algorithm
@@ -126,7 +127,8 @@ class GrowingBatchScaling:
 
     def _report(self, achieved: float) -> None:
         """Logs when too few exchanges begin to cost a quarter of the learning rate, and when they cease to."""
-        wanted = exchanges_per_update(self._nodes)
+        # Only few exchanges fit between two rollouts, however fast the network is.
+        wanted = min(exchanges_per_update(self._nodes), MAX_QUEUED / self._algorithm.steps_per_update)
         factor = self._factor(achieved)
         full_factor = self._factor(wanted)
         if factor < 0.75 * full_factor and not self._has_warned:

@@ -41,6 +41,7 @@ class OverlappingCollector(SteppingCollector):
         assert isinstance(self.algorithm, A2C)  # noqa: S101
         self.algorithm.while_learning = self._step_ahead
         self._acting = acting
+        self._acting_version = 0  # the number of this process's updates that the acting parameters contain
         self._is_fixed = is_fixed
         # Rollouts are numbered from 0. The pool writes its first observations into ``self.buffer``, as rollout -1.
         self._buffers = new_rollout(self.algorithm, log.format.spec, rows, slots), self.buffer
@@ -50,7 +51,7 @@ class OverlappingCollector(SteppingCollector):
         self._filled = 0  # the number of complete rollouts
         self._begun = 0  # the number of rollouts that any group has entered
         self._sent = [0] * len(pool.groups)  # the number of steps that each group has begun
-        # For each buffer, the optimiser steps in the acting parameters, and the episodes that have ended.
+        # For each buffer, the versions of the acting parameters, and the episodes that have ended.
         self._versions = np.zeros((2, self._rows, len(pool.groups)), np.int64)
         self._episodes: tuple[list[Episode], list[Episode]] = [], []
         return super().attach(pool)
@@ -65,6 +66,7 @@ class OverlappingCollector(SteppingCollector):
         limit = end + self._rows_ahead()
         with self.report.timed("inference"):
             self._acting.refresh()
+        self._acting_version = self.progress.updates
         self._send(limit)
         with self.report.timed("learn"):
             self.algorithm.optimizer.catch_up()  # The device has nothing else to learn now.
@@ -117,7 +119,7 @@ class OverlappingCollector(SteppingCollector):
                     self._acting.begin(rollout, self.progress.fraction)
                     self._begun += 1
                 self._acting.act(rollout, t, group.columns, previous)
-            self._versions[number % 2, t, index] = self._acting.optimizer_steps
+            self._versions[number % 2, t, index] = self._acting_version
             self._sent[index] += 1
             with self.report.timed("env_step"):
                 pool.send([group], rollout.action(t, 0, rollout.num_envs), rollout.row(t, 0, rollout.num_envs))
@@ -142,8 +144,8 @@ class OverlappingCollector(SteppingCollector):
 
     def _report_lag(self, versions: np.ndarray) -> None:
         """Reports the optimiser steps between acting and learning. The columns are learned from in their order."""
-        ages = self.algorithm.optimizer.steps - versions
         steps = self.algorithm.steps_per_update
+        ages = steps * (self.progress.updates - versions)
         last_steps = np.ceil(np.arange(1, len(self._sent) + 1) * steps / len(self._sent)) - 1
         self.report.batch = {
             "batch/policy_lag_mean": round(float(ages.mean()) + (steps - 1) / 2, 2),

@@ -29,7 +29,7 @@ from zpala.node.setup.experience_log import log_replay_bytes
 from zpala.node.setup.ignored_settings import refuse_unusable_network
 from zpala.node.setup.sharing_strategy import steps_unevenly, why_no_log_replay
 from zpala.rl.algorithm_lookup import ALGORITHMS, build_algorithm, find_algorithm
-from zpala.rl.algorithms.a2c import A2CSettings
+from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.compatibility import refuse_combinations
 from zpala.rl.learning.acting_copy import ActingCopy
 from zpala.rl.learning.algorithm import Algorithm, Context
@@ -88,7 +88,7 @@ def create_algorithm(
     # parameters.
     is_one_step = settings.name in ALGORITHMS and ALGORITHMS[settings.name].CAPABILITIES.one_step
     reuses = is_one_step and device.type == "cpu" and not steps_unevenly(config)
-    steps = settings.steps_per_update(config.environment.num_envs) if isinstance(settings, A2CSettings) else 1
+    steps = _steps_per_update(config)
     acts_ahead = overlaps(config, has_gpu=device.type == "cuda")
     reuses = reuses and steps == 1 and not acts_ahead
     optimizer = build_optimizer(settings, flat)
@@ -99,6 +99,14 @@ def create_algorithm(
         )
     except ConfigError as error:
         raise ConfigError(f"algorithm: {error}.") from error
+
+
+def _steps_per_update(config: Config) -> int:
+    """Returns the number of A2C's optimiser steps per rollout. Several need A2C's own methods, because of V-trace."""
+    settings = config.algorithm
+    algorithm_class = find_algorithm(settings.name)
+    is_a2c = all(getattr(algorithm_class, name) is getattr(A2C, name) for name in ("act", "per_step", "update"))
+    return settings.steps_per_update(config.environment.num_envs) if is_a2c and isinstance(settings, A2CSettings) else 1
 
 
 def overlaps(config: Config, *, has_gpu: bool) -> bool:

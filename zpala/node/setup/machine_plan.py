@@ -27,8 +27,6 @@ NODES_MAX = 16  # On Atari, 32 nodes saved little time over 16.
 # PPO learned some tasks worse with more than 64 simulators.
 FEW_NODES = 4
 NODES_PER_GPU = 4  # for nodes that can keep only a few cores busy
-# A node whose Atari games step during its updates has this many games for each core, so that no core waits.
-GAMES_PER_CORE = 8
 GAMES_MAX = 128  # More games make the policy lag further, and their GPU would limit the node anyway.
 GROUP_GAMES = 32  # Each step of a group costs the node's only Python thread the same time, so groups are large.
 GAME_BYTES = 3_300_000
@@ -222,12 +220,12 @@ def _fills_cores(workload: Workload) -> bool:
 
 
 def _games_for(config: Config, cores: int, least: int) -> int:
-    """Returns enough games for the ``cores``, as a multiple of an optimiser step's, unless the user wants others."""
+    """Returns enough games for the ``cores``, as a multiple of an optimiser step's."""
     per_step: int = getattr(config.algorithm, "envs_per_step")  # noqa: B009
     # The result of a deterministic run must not depend on the machine.
-    if config.run.deterministic or config.environment.num_envs != per_step:
+    if config.run.deterministic:
         return least
-    return max(least, min(GAMES_PER_CORE * cores, GAMES_MAX) // per_step * per_step)
+    return max(least, min(config.node.games_per_core * cores, GAMES_MAX) // per_step * per_step)
 
 
 def _fits_simulators_to_cores(workload: Workload) -> bool:

@@ -66,7 +66,8 @@ class A2CSettings(PolicyGradientSettings):
         None,
         ge=1,
         description="Number of environments in the batch of an optimiser step. A node with at least twice as many "
-        "makes several steps per rollout, each on other environments. By default, one step takes all.",
+        "makes several steps per rollout, each on other environments. By default, one step takes all, as it does "
+        "in a subclass that overrides act, per_step or update.",
     )
 
     def steps_per_update(self, num_envs: int) -> int:

@@ -10,26 +10,29 @@ from contextlib import AbstractContextManager, nullcontext
 import torch
 
 from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.cuda_graphs import CudaRecorder, GraphExecutor
 from zpala.rl.learning.policy_gradient_base import STATES
 from zpala.rl.rollout import Rollout
+
+HIGH_PRIORITY = -1
 
 
 class ActingCopy:
     """Acts with ``actor``, whose parameters are those that ``learner`` had at the last ``refresh``."""
 
     def __init__(self, learner: Algorithm, actor: Algorithm) -> None:
-        self.optimizer_steps = 0  # the number of optimiser steps that the parameters contain
         self._learner = learner
         self._actor = actor
         actor.generator = learner.generator  # A node reseeds only the learner.
         self._stream = None
         if learner.device.type == "cuda":
-            self._stream = torch.cuda.Stream(learner.device, priority=-1)  # type: ignore[no-untyped-call]
+            self._stream = torch.cuda.Stream(learner.device, priority=HIGH_PRIORITY)  # type: ignore[no-untyped-call]
+        if actor.executor.RECORDS:
+            actor.executor = GraphExecutor(CudaRecorder(actor.device, HIGH_PRIORITY))
 
     def refresh(self) -> None:
         """Copies the learner's parameters. Call it between updates."""
         self._actor.flat.parameters.copy_(self._learner.flat.parameters)
-        self.optimizer_steps = self._learner.optimizer.steps
         if self._stream is not None:
             self._stream.wait_stream(torch.cuda.current_stream(self._learner.device))
 

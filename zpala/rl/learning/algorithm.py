@@ -15,6 +15,7 @@ Nodes average only the parameters. A checkpoint and a node that joins late also 
 attributes that the algorithm names in ``keep``.
 """
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
@@ -340,8 +341,9 @@ class Algorithm(ABC):
             return rollout.device_observations
         return self.executor.hold("observations", rollout.observations[:-1])
 
-    def _observe(self, inputs: tuple[Tensor], fixed: Fixed) -> None:
-        self.network.inputs.collect(fixed["observations"].flatten(0, 1), inputs[0])
+    def _observe(self, inputs: tuple[Tensor, Tensor | None], fixed: Fixed) -> None:
+        is_new, limit = inputs
+        self.network.inputs.collect(fixed["observations"].flatten(0, 1), is_new, math.inf if limit is None else limit)
 
     def _to_device(self, tensor: Tensor) -> Tensor:
         return tensor.to(self.device, non_blocking=True)
@@ -371,7 +373,7 @@ def learn_from(algorithm: Algorithm, rollout: Rollout, learning_rate: float, pro
     if rollout.reused.any():
         algorithm.reevaluate(rollout)
     statistics = algorithm.update(rollout, learning_rate, progress)
-    if statistics.finite and algorithm.network.inputs.normalizer is not None:
+    if statistics.finite and algorithm.network.inputs.is_learning:
         _update_normalizer(algorithm, rollout)
     return statistics
 
@@ -379,10 +381,12 @@ def learn_from(algorithm: Algorithm, rollout: Rollout, learning_rate: float, pro
 def _update_normalizer(algorithm: Algorithm, rollout: Rollout) -> None:
     preprocessor = algorithm.network.inputs
     is_new = (rollout.valid & ~rollout.reused).flatten()
-    if rollout.device_observations is None:  # This copy blocks, because the actors will soon overwrite the rollout.
+    # A user's ``act`` may have uploaded only some observations, but only built-in algorithms are recorded.
+    if rollout.device_observations is None or not algorithm.executor.RECORDS:
+        # This copy blocks, because the actors will soon overwrite the rollout.
         preprocessor.observe(rollout.observations[:-1].flatten(0, 1).to(algorithm.device), is_new.to(algorithm.device))
         return
-    variant = preprocessor.limit, preprocessor.is_learning
+    limit = None if preprocessor.limit == math.inf else torch.tensor(preprocessor.limit, dtype=torch.float32)
     fixed = {"observations": rollout.device_observations}
-    algorithm.executor.run(algorithm._observe, (is_new,), fixed, variant)  # noqa: SLF001 - see the class
+    algorithm.executor.run(algorithm._observe, (is_new, limit), fixed)  # noqa: SLF001 - see the class
     preprocessor.count(len(is_new))

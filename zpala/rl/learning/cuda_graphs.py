@@ -37,11 +37,11 @@ _Key = tuple[Any, ...]
 
 
 class CudaRecorder:
-    """Records CUDA graphs on a separate stream, all with one pool of memory."""
+    """Records CUDA graphs on a separate stream, all with one pool of memory. They keep its ``priority``."""
 
-    def __init__(self, device: torch.device) -> None:
+    def __init__(self, device: torch.device, priority: int = 0) -> None:
         self.device = device
-        self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+        self._stream = torch.cuda.Stream(device, priority=priority)  # type: ignore[no-untyped-call]
         self._pool = torch.cuda.graph_pool_handle()
 
     def warm_up[Outputs](self, work: Callable[[], Outputs]) -> Outputs:

@@ -118,7 +118,9 @@ class Optimizer(ABC):
         if self.max_grad_norm is not None and not is_clipped:
             clip_gradient_norm(gradients, self.max_grad_norm)
         self._apply(parameters, gradients, _Step(self.steps, *self._numbers(self.steps, lr)))
-        self._count_step()
+        self.steps += 1
+        for hook in self.hooks:
+            hook()
 
     # Steps that a CUDA graph can record: ``plan``, ``planned_step`` for each row, and ``count_planned``.
 
@@ -145,19 +147,15 @@ class Optimizer(ABC):
 
     def count_planned(self, count: int) -> None:
         """Counts ``count`` planned steps, and calls the hooks for each."""
-        for _ in range(count):
-            self._count_step()
+        self.steps += count
+        for hook in self.hooks * count:
+            hook()
 
     def catch_up(self) -> None:  # noqa: B027 - optional
         """Does the work that the planned steps so far have left out, because a graph can't record it."""
 
     def _numbers(self, index: int, lr: float) -> tuple[float, float, float, float]:
         return index + 1, lr, min(1.0, (index + 1) / self.WARM_UP), 1.0 / self.lr_multiplier
-
-    def _count_step(self) -> None:
-        self.steps += 1
-        for hook in self.hooks:
-            hook()
 
     def _apply(self, parameters: Tensor, gradients: Tensor, step: _Step) -> None:
         self._add_delayed_step(parameters)

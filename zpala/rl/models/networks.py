@@ -93,13 +93,13 @@ class Preprocessor(nn.Module):
 
     def observe(self, observation: Tensor, valid: Tensor) -> None:
         """Adds the observations [B, ...] where ``valid`` bool[B] is true to any normaliser."""
-        self.collect(observation, valid)
+        self.collect(observation, valid, self.limit)
         self.count(len(valid))
 
-    def collect(self, observation: Tensor, valid: Tensor) -> None:
-        """Runs the part of ``observe`` that a CUDA graph can record. It depends on ``limit`` and ``is_learning``."""
+    def collect(self, observation: Tensor, valid: Tensor, limit: float | Tensor) -> None:
+        """Runs the part of ``observe`` that a CUDA graph can record."""
         if self.normalizer is not None:
-            self.normalizer.collect(self._split(observation)[0], valid, self.limit)
+            self.normalizer.collect(self._split(observation)[0], valid, limit)
 
     def count(self, observations: int) -> None:
         """Runs the rest of ``observe``, after ``collect`` has had this number of observations."""

@@ -99,7 +99,7 @@ class Normalizer(nn.Module):
         self.origin.copy_(x.cpu().median(0).values)  # CUDA has no deterministic kernel for it.
 
     @torch.no_grad()
-    def collect(self, x: Tensor, valid: Tensor, limit: float = math.inf) -> None:
+    def collect(self, x: Tensor, valid: Tensor, limit: float | Tensor = math.inf) -> None:
         """Collects the observations ``x`` f32[B, D] where ``valid``. Call ``count`` afterwards.
 
         Extreme values whose size exceeds ``limit`` never count as new states.
@@ -129,7 +129,7 @@ class Normalizer(nn.Module):
         self._added_count += self._collected_count
         self._collected_count = 0
 
-    def _distances(self, x: Tensor, valid: Tensor, valid_count: Tensor, limit: float) -> Tensor:
+    def _distances(self, x: Tensor, valid: Tensor, valid_count: Tensor, limit: float | Tensor) -> Tensor:
         """Returns x - origin as f64[B, D], with rare extreme values at one standard deviation from the mean."""
         mean, scale = self.statistics()
         # An element that has never varied has no standard deviation, so its size takes that place.
@@ -178,13 +178,13 @@ class BackgroundSubtraction(ImageScaling):
         self.collect(images, images.new_ones(len(images), dtype=torch.bool))
 
     @torch.no_grad()
-    def collect(self, images: Tensor, valid: Tensor, limit: float = math.inf) -> None:
+    def collect(self, images: Tensor, valid: Tensor, limit: float | Tensor = math.inf) -> None:
         """Adds the ``images`` [B, C, H, W] where ``valid`` to the mean, with their pixels clipped to +-``limit``."""
         if not self.fixed:
             stride = math.ceil(len(images) / self.SAMPLES) | 1  # An even stride would miss environments.
             weights = valid[::stride].float() / len(valid[::stride])
             self.weight.lerp_(weights.sum(), self.RATE)
             pixels = images[::stride].float()
-            if limit < math.inf:
-                pixels = pixels.clamp(-limit, limit)
+            if isinstance(limit, Tensor) or limit < math.inf:
+                pixels = pixels.clamp(min=-limit).clamp(max=limit)
             self.total.lerp_(torch.tensordot(weights, pixels, dims=1).permute(1, 2, 0), self.RATE)
