@@ -36,8 +36,8 @@ class Noise(gymnasium.Env):
     observation_space = gymnasium.spaces.Box(0, 255, (1, 10, 10), np.uint8)
     action_space = gymnasium.spaces.Discrete(3)
 
-    def __init__(self, ends=0.1, fails_after=None):
-        self._ends, self._steps_left = ends, fails_after or np.inf
+    def __init__(self, ends=0.1):
+        self._ends = ends
 
     def reset(self, *, seed=None, options=None):
         super().reset(seed=seed)
@@ -45,8 +45,6 @@ class Noise(gymnasium.Env):
 
     def step(self, action):
         assert self._mask[action]
-        self._steps_left -= 1
-        assert self._steps_left >= 0
         time.sleep(_jitter.choice([0.0, 0.0, 0.001]))
         observation, info = self._show()
         terminated, truncated = self.np_random.random(2) < self._ends
@@ -58,7 +56,7 @@ class Noise(gymnasium.Env):
 
 
 class Node:
-    def __init__(self, settings=None, device=CPU, strict=False, **args):
+    def __init__(self, settings=None, device=CPU, check=lambda: None, **args):
         own = {
             "preset": "pala",
             "environment.id": f"{__name__}:Noise",
@@ -68,7 +66,7 @@ class Node:
             "node.overlap": True,
         }
         config = load_config(None, own | (settings or {}))
-        self.pool = started(config.environment.id, ENVS, options=PoolOptions(actors=GROUPS, strict=strict), args=args)
+        self.pool = started(config.environment.id, ENVS, options=PoolOptions(actors=GROUPS, check=check), args=args)
         spec = self.pool.format.spec
         self.algorithm = create_algorithm(config, spec, 0, device)
         log = open_log(config, spec, self.algorithm, slots=ENVS)
@@ -123,7 +121,14 @@ def test_a_fixed_overlap_repeats_whatever_the_timing_and_reports_its_lag():
 
 
 def test_a_failure_of_the_environments_leaves_the_update_whole():
-    node = Node(strict=True, fails_after=ROWS)
+    optimizers = []
+
+    def fail_after_learning():
+        if optimizers and optimizers[0].steps:
+            raise EnvironmentFailed("broken")
+
+    node = Node(check=fail_after_learning)
+    optimizers.append(node.algorithm.optimizer)
     node.update()
     assert (node.algorithm.optimizer.steps, node.strategy.progress.updates) == (STEPS_PER_UPDATE, 1)
     with pytest.raises(EnvironmentFailed):

@@ -352,4 +352,4 @@ def test_several_steps_per_update_learn_from_other_environments_each() -> None:
 
     rollout.rewards[:, 3] = torch.nan
     assert not divided.update(rollout, 0.01, 0.0).finite
-    assert divided.flat.parameters.isfinite().all()
+    torch.testing.assert_close(divided.flat.parameters, stepwise.flat.parameters)

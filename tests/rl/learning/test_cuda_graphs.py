@@ -298,7 +298,7 @@ def test_what_is_held_stays_in_its_place(graphs: GraphExecutor) -> None:
 
 
 def test_a_rollout_that_is_not_finite_steps_nothing() -> None:
-    """The optimiser's step is not part of the recording: the host looks at the numbers first."""
+    """The device itself undoes the optimiser's step."""
     agent = agent_of("a2c", CPU)
     agent.executor = GraphExecutor(TapeRecorder())
     for _ in learn(agent, spec(), CPU, updates=4):

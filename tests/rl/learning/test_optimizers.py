@@ -146,16 +146,18 @@ def layers(name: str) -> tuple[FlatParameters, Optimizer]:
 
 
 @pytest.mark.parametrize("name", ["rmsprop", "adam", "soap"])
-def test_planned_steps_equal_ordinary_ones_and_skip_a_gradient_that_is_not_finite(name: str) -> None:
+def test_planned_steps_equal_ordinary_ones_and_can_be_undone(name: str) -> None:
     (flat, planned), (expected, ordinary) = layers(name), layers(name)
     planned.steps = ordinary.steps = 1  # Only an ordinary first step would change SOAP's bases.
     plan = planned.plan(7, 0.1)
     for ahead in range(6):
         planned_gradients = flat.gradients.normal_()
         ordinary.step(expected.parameters, planned_gradients, 0.1)
-        planned.planned_step(plan, ahead, torch.tensor(True))
+        planned.planned_step(plan, ahead)
+    backup = planned.backup()
     flat.gradients.fill_(torch.nan)
-    planned.planned_step(plan, 6, torch.tensor(False))
+    planned.planned_step(plan, 6)
+    planned.restore_unless(torch.tensor(False), backup)
     for optimizer in (planned, ordinary):
         optimizer.delay_steps(False)
     torch.testing.assert_close(flat.parameters, expected.parameters)

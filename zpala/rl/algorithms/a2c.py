@@ -152,10 +152,11 @@ class A2C(PolicyGradient):
         return means
 
     def _steps(self, inputs: UpdateInputs, fixed: Fixed) -> Tensor:
-        """Makes the planned optimiser steps, each on other columns of the rollout."""
+        """Makes the planned optimiser steps, each on other columns of the rollout, or none if any is not finite."""
         *cells, last_observations, plan = inputs
         edges = [len(last_observations) * number // len(plan) for number in range(len(plan) + 1)]
         results = []
+        backup = self.optimizer.backup()
         for ahead, (start, stop) in enumerate(pairwise(edges)):
             part = {name: tensor[:, start:stop] for name, tensor in fixed.items()}
             last_states = None
@@ -164,8 +165,9 @@ class A2C(PolicyGradient):
             bootstrap_values = self._values((last_observations[start:stop], last_states), {})
             columns = [None if tensor is None else tensor[:, start:stop] for tensor in cells]
             results.append(self._gradient(ReturnInputs._make([*columns, bootstrap_values]), part))
-            self.optimizer.planned_step(plan, ahead, is_finite=results[-1][:2].isfinite().all())
+            self.optimizer.planned_step(plan, ahead)
         table = torch.stack(results)
+        self.optimizer.restore_unless(table[:, :2].isfinite().all(), backup)
         # A NaN in a loss or a gradient must show. The explained variance has one whenever a part's returns are equal.
         return torch.cat([table[:, :2].mean(0), table[:, 2:].nanmean(0)])
 

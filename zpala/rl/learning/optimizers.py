@@ -135,15 +135,21 @@ class Optimizer(ABC):
         return self.delayed_step is None
 
     @torch.no_grad()
-    def planned_step(self, plan: Tensor, ahead: int, is_finite: Tensor) -> None:
+    def planned_step(self, plan: Tensor, ahead: int) -> None:
         """Makes step ``ahead`` of the ``plan``, which is on the device, with the network's clipped gradients.
 
-        It neither waits for the device nor changes any Python value. Unless the bool scalar ``is_finite`` is true, the
-        gradients and the learning rate count as 0.
+        It neither waits for the device nor changes any Python value.
         """
-        number, lr, *others = plan[ahead].unbind()
-        gradients = torch.where(is_finite, self._flat.gradients, 0.0)
-        self._apply(self._flat.parameters, gradients, _Step(self.steps + ahead, number, lr * is_finite, *others))
+        self._apply(self._flat.parameters, self._flat.gradients, _Step(self.steps + ahead, *plan[ahead].unbind()))
+
+    def backup(self) -> list[Tensor]:
+        """Returns copies of all tensors that a step changes, for ``restore_unless``."""
+        return [vector.clone() for vector in self._vectors()]
+
+    def restore_unless(self, is_finite: Tensor, backup: Sequence[Tensor]) -> None:
+        """Undoes the steps since the ``backup``, unless the bool scalar ``is_finite`` on the device is true."""
+        for vector, before in zip(self._vectors(), backup, strict=True):
+            vector.copy_(torch.where(is_finite, vector, before))
 
     def count_planned(self, count: int) -> None:
         """Counts ``count`` planned steps, and calls the hooks for each."""
@@ -153,6 +159,10 @@ class Optimizer(ABC):
 
     def catch_up(self) -> None:  # noqa: B027 - optional
         """Does the work that the planned steps so far have left out, because a graph can't record it."""
+
+    def _vectors(self) -> list[Tensor]:
+        delayed = [] if self.delayed_step is None else [self.delayed_step]
+        return [self._flat.parameters, *self.state.values(), *delayed]
 
     def _numbers(self, index: int, lr: float) -> tuple[float, float, float, float]:
         return index + 1, lr, min(1.0, (index + 1) / self.WARM_UP), 1.0 / self.lr_multiplier
