@@ -27,8 +27,8 @@ class ActingCopy:
         self._stream = None
         if learner.device.type == "cuda":
             self._stream = torch.cuda.Stream(learner.device, priority=HIGH_PRIORITY)  # type: ignore[no-untyped-call]
-        if actor.executor.RECORDS:
-            actor.executor = GraphExecutor(CudaRecorder(actor.device, HIGH_PRIORITY))
+            if actor.executor.RECORDS:
+                actor.executor = GraphExecutor(CudaRecorder(actor.device, HIGH_PRIORITY))
 
     def refresh(self) -> None:
         """Copies the learner's parameters. Call it between updates."""
