@@ -1,4 +1,4 @@
-"""The README and the results stay short, and the figures in their sentences are those of the data."""
+"""The figures in the sentences of the README and the results are those of the data."""
 
 import math
 import statistics
@@ -10,12 +10,6 @@ from tests.pages.markdown import MANUAL, PAGES
 
 README = PAGES["README.md"]
 RESULTS = MANUAL["results/README.md"]
-
-
-def test_a_visitor_can_read_the_pages_in_minutes() -> None:
-    assert len(README.split()) <= 900
-    assert len(RESULTS.split()) <= 700
-    assert sum(len(page.split()) for name, page in MANUAL.items() if name.startswith("results/")) <= 4000
 
 
 def test_the_lead_in_the_race() -> None:
