@@ -19,7 +19,7 @@ CLUSTER_TIME = "cluster_time_s"
 class _Entry(NamedTuple):
     """The numbers of a row that decide whether a curve has it. A missing one is NaN."""
 
-    offset: float  # of the row in its file, in bytes
+    offset: float  # the position of the row in its file, in bytes
     env_steps: float
     time_s: float
     cluster_env_steps: float
