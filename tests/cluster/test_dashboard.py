@@ -111,7 +111,7 @@ def test_the_table_has_the_return_of_the_curves(tmp_path: Path, monkeypatch: pyt
             lambda status=status: [NodeReport(HOST, ObservedNodeStatus(ProcessStage.TRAINING, status=status))],
         )
         run._ask()
-        returns += [node["return"] for node in cast(Any, run.state["nodes"])]
+        returns += [node["training_return"] for node in cast(Any, run.state["nodes"])]
     assert returns == [20.0, 25.0]
     assert run.state["env_steps"] == 300, "with those of nodes that have left the run"
     assert "only of n0" in str(run.state["facts"])
@@ -201,6 +201,15 @@ def test_a_chart_shows_the_chosen_metric_of_the_environment() -> None:
         [RunCurves("", "", (curve("n0", [{"time_s": 1.0, "env_steps": 1}]),))], over_time=False
     )
     assert without["metrics"] == []
+
+
+def test_the_losses_and_the_entropy_have_charts() -> None:
+    losses = {"losses/entropy": 0.5, "losses/value_loss": 7.0, "losses/mine": 2.0}
+    runs = [RunCurves("", "", (curve("n0", [{"time_s": 1.0, "env_steps": 1, **losses}]),))]
+    charts = dashboard.chart_lines(runs, over_time=False)
+    assert charts["metrics"] == ["losses/mine"]
+    for line in charts["lines"]:
+        assert [line[chart][-1] for chart in ("entropy", "value_loss", "td_loss", "metric")] == [0.5, 7.0, None, 2.0]
 
 
 def test_every_evaluation_is_a_point_of_the_chart() -> None:

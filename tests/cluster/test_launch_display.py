@@ -11,12 +11,12 @@ import pytest
 
 from zpala.cluster import launch_display
 from zpala.cluster.launch_display import RunProgressDisplay
-from zpala.cluster.reconciler import DisplayState
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import ExitCode
 from zpala.runs.directory import LaunchInfo, LaunchMethod, write_facts
 from zpala.runs.log_file import LogLine
+from zpala.runs.progress import DisplayState
 
 
 class Terminal(io.StringIO):
@@ -135,7 +135,7 @@ def test_a_resumed_node_shows_what_it_had_reached(tmp_path: Path) -> None:
     rows = '{"env_steps": 5}\n{"env_steps": 700, "charts/SPS": 9.0}\n{"env_st'
     (tmp_path / "nodes/n0/metrics.jsonl").write_text(rows)
     with RunProgressDisplay(load_config(None, {}), tmp_path, ["n0", "n1"], io.StringIO()) as shown:
-        assert [node.row for node in shown.nodes.values()] == [{"env_steps": 700}, {}]
+        assert (shown.progress().env_steps, shown.progress().sps) == (700, None)
 
 
 def test_an_evaluation_after_training_is_no_new_interval() -> None:

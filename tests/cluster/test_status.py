@@ -20,7 +20,7 @@ import zpala
 from tests.ports import free_ports
 from tests.waiting import LIMIT_S
 from zpala.cluster import status as tool
-from zpala.cluster.reconciler import DisplayState, ObservedNodeStatus, ProcessStage
+from zpala.cluster.reconciler import ObservedNodeStatus, ProcessStage
 from zpala.cluster.status import NodeReport, StatusPoller, as_text, compared
 from zpala.errors import RunDirectoryError
 from zpala.gossip import codec
@@ -37,8 +37,9 @@ from zpala.gossip.messages import (
     Verdict,
     VerdictState,
 )
+from zpala.node.reporting.console import format_line
 from zpala.runs.directory import create_node_directory
-from zpala.runs.metrics_log import format_line
+from zpala.runs.progress import DisplayState
 from zpala.transport.keys import new_key
 
 HOST = parse_hosts("n0 127.0.0.1:5670", "hosts.txt")[0]

@@ -7,11 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.runs.test_metrics_log import ROW
 from zpala.config.precedence import load_config
 from zpala.errors import ExitCode
 from zpala.gossip.events import ClusterView
 from zpala.gossip.messages import Absence, AbsenceCause, EndReason
-from zpala.node.reporting.console import Console
+from zpala.node.reporting.console import Console, format_line
 from zpala.node.signals_and_exit import log_error
 from zpala.system.global_state import preserve_global_state
 from zpala.system.logging_setup import DETAIL
@@ -33,6 +34,16 @@ def test_text_for_people(capsys: pytest.CaptureFixture[str]) -> None:
     assert output.out.count("exit status 75 is no error") == 1
     assert "add --run-dir 'runs/a b' --resume auto" in output.out
     assert re.fullmatch(r"\d\d:\d\d:\d\d careful\n", output.err)
+
+
+def test_the_line_for_people() -> None:
+    line = "[n0]  env_steps 120,000 (cluster 480,000)  SPS 1,234  training return 431.2  averaged with 3/3 peers"
+    assert format_line(ROW) == line
+    assert format_line({"env_steps": 5, "phase": "waiting"}) == "env_steps 5  SPS -  training return -"
+    alone = {"gossip/averaged": 0, "gossip/live": 0}
+    assert "peer" not in format_line(alone)
+    assert format_line({**alone, "gossip/exchanges": 3}).endswith("averaged with no peer")
+    assert "peer" not in format_line({**alone, "gossip/live": 1}), "it copies its model"
 
 
 def test_details_go_only_to_the_file_until_the_first_progress(

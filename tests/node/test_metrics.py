@@ -11,9 +11,9 @@ from zpala.environments.stepping.episodes import Episode
 from zpala.experience.progress_counters import ProgressCounters
 from zpala.gossip.events import ClusterView
 from zpala.gossip.messages import EpisodeMeans
+from zpala.node.reporting.console import format_line
 from zpala.node.reporting.metrics import MetricsAggregator, Row, gossip_row
 from zpala.rl.learning.algorithm import Statistics
-from zpala.runs.metrics_log import format_line
 
 BUDGET = 10_000
 STATISTICS = Statistics(True, {"policy_loss": 0.5, "entropy": 1.5, "of_mine": 7.0})

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from zpala.runs.metrics_log import MetricsLog, format_line, read_rows
+from zpala.runs.metrics_log import MetricsLog, read_rows
 
 ROW: dict[str, float | int | str] = {
     "node": "n0",
@@ -118,13 +118,3 @@ def test_a_broken_tensorboard_ends_nothing(tmp_path: Path, caplog: pytest.LogCap
         log.log(ROW)
     assert len(list(read_rows(tmp_path / "metrics.jsonl"))) == 1
     assert caplog.text.count("can't write TensorBoard") == 1
-
-
-def test_the_line_for_people() -> None:
-    line = "[n0]  env_steps 120,000 (cluster 480,000)  SPS 1,234  training return 431.2  averaged with 3/3 peers"
-    assert format_line(ROW) == line
-    assert format_line({"env_steps": 5, "phase": "waiting"}) == "env_steps 5  SPS -  training return -"
-    alone = {"gossip/averaged": 0, "gossip/live": 0}
-    assert "peer" not in format_line(alone)
-    assert format_line({**alone, "gossip/exchanges": 3}).endswith("averaged with no peer")
-    assert "peer" not in format_line({**alone, "gossip/live": 1}), "it copies its model"

@@ -22,7 +22,6 @@ from zpala.cluster.ray.backend import RayBackend
 from zpala.cluster.reconciler import (
     Action,
     DesiredState,
-    DisplayState,
     Goal,
     LauncherAction,
     ObservedState,
@@ -47,6 +46,7 @@ from zpala.runs.directory import STOP_REQUEST, node_path
 from zpala.runs.log_file import parse_log_line
 from zpala.runs.log_tailing import NodeLogTailer
 from zpala.runs.process_status import read_process_facts
+from zpala.runs.progress import DisplayState
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, exit_status_after, signal_name
 
 _TRYING_AGAIN = "Trying again; a running node continues meanwhile."

@@ -18,13 +18,11 @@ from typing import Any
 
 import numpy as np
 
-from zpala.cluster.reconciler import DisplayState
 from zpala.cluster.status import NodeReport, StatusPoller, metrics_of
 from zpala.errors import ConfigError, NetworkError, RunDirectoryError
 from zpala.gossip.membership import Liveness
 from zpala.results.curves import (
     CLUSTER_RETURN,
-    CRASHED,
     NODE_RETURN,
     SPS,
     Curve,
@@ -40,7 +38,8 @@ from zpala.results.curves import (
 from zpala.results.metrics_index import MetricsIndex
 from zpala.runs.directory import directory_name
 from zpala.runs.manifest import manifest_of_run
-from zpala.runs.metrics_log import EVAL, EVAL_RETURN
+from zpala.runs.metrics_log import EVAL, EVAL_RETURN, OF_RUN, numbers_of
+from zpala.runs.progress import NodeMetrics, progress_of
 from zpala.runs.rendezvous import facts_of
 from zpala.system.stdio import print_result
 from zpala.transport.peers_option import read_hosts
@@ -51,10 +50,10 @@ PAUSE_S = 1.0  # shortest pause between two queries of the nodes, or two reading
 READ_SHARE = 0.05  # Reading the metrics takes at most this share of the time.
 POINTS = 200  # number of points per line in a chart
 ROWS_MAX = 1_000  # number of rows to keep for a node whose metrics are on another machine
-DISTANCE = "gossip/consensus_distance"
-CLUSTER_CRASHED = "charts/cluster_crashed_share"
+LOSSES = ("entropy", "policy_loss", "value_loss", "actor_loss", "critic_loss", "td_loss")
 # The metric of each fixed chart of the page. The user chooses the metric of one further chart.
-CHARTS = {"return": NODE_RETURN, "sps": SPS, "distance": DISTANCE}
+CHARTS = {"return": NODE_RETURN, "sps": SPS, "distance": "gossip/consensus_distance"}
+CHARTS |= {name: f"losses/{name}" for name in LOSSES}
 HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
     "connect-src 'self'; img-src data:; "
@@ -193,18 +192,14 @@ class WatchedRun:
                 has_averaged = peer.averaged and peer.liveness == Liveness.ALIVE
                 edges[pair] = edges.get(pair, False) or has_averaged
         rows = {node_curve.node: _newest_metrics(node_curve) for node_curve in self.curves.curves}
-        furthest = max(rows.values(), key=lambda row: row.get("cluster_env_steps", 0), default={})
-        nodes = [_node(report, rows) for report in reports]
-        env_steps = sum(node["env_steps"] for node in nodes)
+        nodes = [report.metrics(rows.get(directory_name(report.host.name), {})) for report in reports]
         self.state = {
             "name": self.curves.label,
             "facts": ". ".join(filter(None, [", ".join(self.curves.facts), " ".join(self.curves.coverage())])),
             "problem": self._problems.get(self._read, ""),
             "budget": config.get("run", {}).get("total_env_steps"),
-            "env_steps": max(env_steps, furthest.get("cluster_env_steps", 0)),
-            "return": furthest.get(CLUSTER_RETURN),
-            "crashed_share": furthest.get(CLUSTER_CRASHED),
-            "nodes": nodes,
+            **progress_of(nodes)._asdict(),
+            "nodes": list(map(_node, reports, nodes, strict=True)),
             "edges": [[*pair, averaged] for pair, averaged in edges.items()],
         }
 
@@ -236,32 +231,21 @@ class WatchedRun:
         self.curves = replace(self.curves, curves=curves)
 
 
-def _node(report: NodeReport, rows: Mapping[str, dict[str, float]]) -> dict[str, Any]:
-    """Returns a node's row in the dashboard's table. Its status reply overrides its logged metrics in ``rows``."""
-    observed_status = report.observed_status
-    logged = rows.get(directory_name(report.host.name), {})
-    row = {**logged, **metrics_of(observed_status.status)} if observed_status.status else logged
-    shows_speed = observed_status.state in (DisplayState.RUNNING, DisplayState.FINISHING, DisplayState.FINISHED)
+def _node(report: NodeReport, metrics: NodeMetrics) -> dict[str, Any]:
+    """Returns a node's row in the dashboard's table, which has the return of the node's own episodes."""
+    own_row = {name: value for name, value in metrics.row.items() if name not in OF_RUN}
     return {
         "name": report.host.name,
-        "state": observed_status.state,
+        "state": metrics.state,
         "advice": report.advice,
-        "reason": observed_status.reason,
-        # A reply counts only the env_steps since the node's last start.
-        "env_steps": max(row.get("env_steps", 0), logged.get("env_steps", 0)),
-        "return": row.get(NODE_RETURN),
-        "crashed_share": row.get(CRASHED),
-        "sps": row.get(SPS) if shows_speed else None,
-        "distance": row.get(DISTANCE),
-        "peers": f"{row['gossip/averaged']}/{row['gossip/live']}" if row.get("gossip/averaged") else "",
+        "reason": report.observed_status.reason,
+        **progress_of([metrics._replace(row=own_row)])._asdict(),
     }
 
 
 def _newest_metrics(node_curve: Curve) -> dict[str, float]:
-    """Returns the last known value of each logged metric that the page shows as a number."""
-    of_cluster = ("cluster_env_steps", CLUSTER_RETURN, CLUSTER_CRASHED)
-    names = ("env_steps", CRASHED, *CHARTS.values(), *of_cluster)
-    return {name: value for name in names if (value := node_curve.newest(name)) is not None}
+    """Returns the metrics of a curve's last point, with the last speed at which the node has trained."""
+    return numbers_of({**node_curve.rows[-1], "charts/SPS": node_curve.newest(SPS) or 0.0})
 
 
 def chart_lines(runs: Sequence[RunCurves], *, over_time: bool, metric: str | None = None) -> dict[str, object]:
@@ -284,6 +268,7 @@ def chart_lines(runs: Sequence[RunCurves], *, over_time: bool, metric: str | Non
         *metric_names(runs, EVAL_RETURN),
         *metric_names(runs, f"{EVAL}env/"),
         *crash_metrics(runs),
+        *(name for name in metric_names(runs, "losses/") if name not in CHARTS.values()),
     ]
     shown = metric if metric in metrics else next(iter(metrics), "")
     positions = np.concatenate([points(node_curve, SPS)[0] for node_curve in curves])

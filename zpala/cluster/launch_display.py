@@ -10,13 +10,12 @@ import re
 import shlex
 import threading
 import time
-from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
-from statistics import fmean
 from typing import IO, Any, cast
 
 from rich.console import Group, RenderableType
@@ -26,7 +25,6 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from zpala.cluster.plan import is_on_machines
-from zpala.cluster.reconciler import DisplayState
 from zpala.cluster.status import node_table, state_text
 from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ExitCode
@@ -38,18 +36,10 @@ from zpala.node.setup.run_choice import has_finished
 from zpala.runs.checkpoints import checkpoint_paths
 from zpala.runs.directory import node_path
 from zpala.runs.log_file import LogLine
-from zpala.runs.log_tailing import NUMBER_MAX, last_row
-from zpala.runs.metrics_log import (
-    as_line,
-    describe_training_return,
-    format_evaluation,
-    format_number,
-    format_return,
-    format_training_return,
-    read_rows,
-    summarise,
-)
+from zpala.runs.log_tailing import last_row
+from zpala.runs.metrics_log import EVAL, format_evaluation, format_return, numbers_of
 from zpala.runs.process_status import ProcessStatus
+from zpala.runs.progress import DisplayState, NodeMetrics, Progress, format_speed, progress_of, read_progress
 from zpala.system.stdio import discard_output, printable
 from zpala.system.tables_and_progress import console_for, in_notebook
 from zpala.system.wait_notices import FIRST_NOTICE_S, NOTICE_INTERVAL_S, NOTICE_PREFIX
@@ -66,27 +56,6 @@ SEEDS_PRINTED_S = 300.0  # Without a terminal, the table of seeds is printed thi
 LATE_ROW_S = 5.0  # A row may arrive this much later than usual, or half an interval if that is longer.
 OLD_SPAN = 0.25  # If an episode lasts for this share of the run, its return says little about the final agent.
 BLOCKS = "▁▂▃▄▅▆▇█"
-# The reductions that aggregate the nodes' metrics into the run's metrics.
-_TOTALS: dict[str, Callable[[list[float]], float]] = {
-    "charts/cluster_return": fmean,  # Each node logs its own estimate of this value.
-    "charts/cluster_return_count": max,
-    "charts/cluster_crashed_share": fmean,
-    "charts/episodic_span": fmean,
-    "gossip/staleness_wait_fraction": max,
-    "gossip/consensus_distance": max,
-}
-# These metrics of a resumed node are shown until it logs again.
-_LASTING = (
-    "env_steps",
-    "cluster_env_steps",
-    "charts/episodic_return",
-    "charts/episodic_span",
-    "charts/cluster_return",
-    "charts/cluster_return_count",
-    "charts/episodic_return_count",
-    "charts/crashed_share",
-    "charts/cluster_crashed_share",
-)
 
 
 @dataclass(slots=True)
@@ -122,9 +91,14 @@ class NodeRow:
         return now - self.row_at if self.is_active and now > self.overdue_at else 0.0
 
     @property
-    def is_reporting(self) -> bool:
-        """Whether the node's current process runs, and its last row is recent."""
-        return self.is_active and bool(self.phase) and not self.silent_s
+    def metrics(self) -> NodeMetrics:
+        """The node's row. An active node counts as running while its current process sends rows on time."""
+        state = self.state
+        if self.silent_s:
+            state = DisplayState.UNREACHABLE
+        elif self.is_active and self.phase:
+            state = DisplayState.RUNNING
+        return NodeMetrics(self.row, state, is_plausible=not self.evidence)
 
     def expect_next_row(self, interval_s: float) -> None:
         """Records that a row has arrived. A slow update or file system may delay each row by more than the interval."""
@@ -134,13 +108,9 @@ class NodeRow:
         self.overdue_at = now + interval_s + max(interval_s / 2, LATE_ROW_S)
 
     def end(self, facts: ProcessStatus | None) -> None:
-        """Reads why the node ended from its run.json (``facts``), and replaces its latest SPS with its mean SPS."""
+        """Reads why the node ended from its run.json (``facts``)."""
         self.reason = facts.reason if facts and self.has_ended else None
         self.evidence = printable(facts.evidence) if facts and self.has_ended else ""
-        if self.has_ended:  # Its last count of peers depends on the order in which the nodes have ended.
-            self.row.pop("gossip/live", None)
-        if self.reason is not None and self.row.get("time_s", 0) > 0:
-            self.row["charts/SPS"] = self.row.get("env_steps", 0) / self.row["time_s"]
 
 
 class RunProgressDisplay:
@@ -190,11 +160,9 @@ class RunProgressDisplay:
         self._last_printed: object = None  # the progress or states printed last, to detect repetitions
 
     def __enter__(self) -> RunProgressDisplay:
-        for name in self.nodes:
-            with suppress(FileNotFoundError):
-                for row in deque(read_rows(node_path(self._run, name) / "metrics.jsonl"), maxlen=1):
-                    counts = {key: row[key] for key in _LASTING if key in row}
-                    self.take_row(name, counts, outdated=True)
+        for node in self.nodes.values():  # A resumed node shows its last metrics until it logs again.
+            row = last_row(node_path(self._run, node.name))
+            self.take_row(node.name, {key: row[key] for key in row if not key.startswith(EVAL)}, outdated=True)
         if self._live is not None:
             self._live.start(refresh=True)
         return self
@@ -252,9 +220,7 @@ class RunProgressDisplay:
         node = self.nodes[name]
         # An evaluation that ends after training repeats the time of the last row.
         repeated = row.keys() & {"eval/return", *CONTROLLER_RETURNS} and row.get("time_s") == node.row.get("time_s")
-        node.row |= {
-            key: value for key, value in row.items() if isinstance(value, int | float) and abs(value) < NUMBER_MAX
-        }
+        node.row |= numbers_of(row)
         if not self._gossips:
             node.row.pop("gossip/live", None)
         baselines = [row[key] for key in CONTROLLER_RETURNS if key in row]
@@ -283,9 +249,10 @@ class RunProgressDisplay:
     def _end_interval(self) -> None:
         for node in self.nodes.values():
             node.new_rows = 0
-        if (value := self._totals().get("charts/cluster_return")) is not None:
-            self._returns.append(value)
-        summary = (self._env_steps(), summarise(self._totals())["averaged with"])
+        progress = self.progress()
+        if progress.training_return is not None:
+            self._returns.append(progress.training_return)
+        summary = (progress.env_steps, progress.peers)
         if self._live is None and summary != self._last_printed:
             self._last_printed = summary
             self.tell(self.line())
@@ -315,78 +282,32 @@ class RunProgressDisplay:
     def _read_seeds(self) -> None:
         rows = []
         for seed, run in self.seeds.items():
-            lasts = map(last_row, run.glob("nodes/*"))
-            row = max(lasts, key=lambda last: last.get("cluster_env_steps", 0), default={})
-            state = DisplayState.FINISHED if has_finished(run) else ""
-            env_steps = f"{row.get('cluster_env_steps', 0):,.0f}"
-            rows.append(
-                {
-                    "seed": str(seed),
-                    "env_steps": env_steps,
-                    "training return": format_training_return(row),
-                    "state": state,
-                }
-            )
+            progress = read_progress(run)
+            cells = {"seed": str(seed), "env_steps": f"{progress.env_steps:,}", "training return": progress.return_text}
+            rows.append(cells | {"state": DisplayState.FINISHED if has_finished(run) else ""})
         self._seeds_table = [node_table(rows)]
         self._seeds_read_at = time.monotonic()
 
+    def progress(self) -> Progress:
+        return progress_of([node.metrics for node in self.nodes.values()], self._config.run.total_env_steps)
+
     def line(self) -> str:
         """Returns the progress of the whole run in one line."""
-        texts = {
-            "env_steps": f"{self._env_steps():,} ({self._percent()})",
-            **summarise(self._totals(), verbose=self._verbose and self._gossips),
-        }
-        parts = [self._elapsed(), as_line(texts)]
+        progress = self.progress()
+        env_steps = f"env_steps {progress.env_steps:,} ({100 * progress.fraction:.0f} %)"
+        parts = [self._elapsed(), env_steps, progress.line(verbose=self._verbose and self._gossips)]
         if queued := sum(node.state is DisplayState.QUEUED for node in self.nodes.values()):
             parts.append(f"{queued} queued")
-        return "  ".join([*parts, self._time_left()]).rstrip()
-
-    def _totals(self) -> dict[str, float]:
-        """Aggregates the nodes' newest metrics for the whole run. Peer counts come from the worst-connected node."""
-        nodes = list(self.nodes.values())
-        healthy = [node for node in nodes if node.state not in (DisplayState.FAILED, DisplayState.QUEUED)]
-        # A node that has ended early or fallen silent has a stale return.
-        healthy = [node for node in healthy if not node.silent_s]
-        furthest = max((node.row.get("cluster_env_steps", 0) for node in healthy), default=0)
-        current = [
-            node for node in healthy if not node.has_ended or node.row.get("cluster_env_steps", 0) >= 0.99 * furthest
-        ]
-        plausible = [node for node in current if not node.evidence]
-        rows = [node.row for node in plausible or current or nodes]
-        connected = [row for row in rows if "gossip/live" in row]
-        totals = min(connected, key=_connectivity, default={}).copy()
-        for key, combine in _TOTALS.items():
-            if values := [row[key] for row in rows if key in row]:
-                totals[key] = combine(values)
-        # At the end of the run, the nodes finish one after the other.
-        training = [node for node in nodes if node.is_reporting or node.state is DisplayState.FINISHED]
-        totals.pop("charts/SPS", None)
-        if speeds := [node.row["charts/SPS"] for node in training if "charts/SPS" in node.row]:
-            totals["charts/SPS"] = sum(speeds)
-        return totals
-
-    def _env_steps(self) -> int:
-        """Returns the run's env_steps: the sum of the nodes' own counts, or a node's cluster-wide count if larger."""
-        rows = [node.row for node in self.nodes.values()]
-        sum_of_nodes = sum(int(row.get("env_steps", 0)) for row in rows)
-        return max([sum_of_nodes, *(int(row.get("cluster_env_steps", 0)) for row in rows)])
-
-    def _percent(self) -> str:
-        percent = 100 * self._env_steps() / self._config.run.total_env_steps
-        return f"{min(percent, 100):.0f} %"  # The last updates may exceed the budget.
+        return "  ".join([*parts, self._time_left(progress)]).rstrip()
 
     def _elapsed(self) -> str:
         return _duration(time.monotonic() - self._started)
 
-    def _time_left(self) -> str:
-        """Estimates the time until the run's env_steps budget is spent, or returns "" if it is unknown."""
-        left = self._config.run.total_env_steps - self._env_steps()
-        active = [node.row for node in self.nodes.values() if node.is_reporting]
-        rate = max((row.get("charts/cluster_SPS", 0) for row in active), default=0)
-        if left <= 0 or rate < left / 1e9:
+    def _time_left(self, progress: Progress) -> str:
+        if progress.seconds_left is None:
             return ""
         prefix = "at most " if self._config.run.targets else ""
-        return f"{prefix}{_duration(left / rate)} left"
+        return f"{prefix}{_duration(progress.seconds_left)} left"
 
     def _count_states(self) -> str:
         """Returns a line such as "0:00:04  nodes: 3 starting, 1 unreachable"."""
@@ -399,17 +320,16 @@ class RunProgressDisplay:
         """Builds the terminal's live progress view, which is only one line while the nodes are starting."""
         if not any(node.phase or node.has_ended for node in self.nodes.values()):
             return Group(*self._seeds_table, Text(self._count_states()))
-        budget = self._config.run.total_env_steps
-        width = self._bar_width()
-        bar = ProgressBar(budget, self._env_steps(), width, complete_style="cyan", finished_style="cyan")
-        progress = f"{self._percent()} of {budget:,} env_steps"
-        if left := self._time_left():
-            progress += f", {left}"
-        result = format_training_return(self._totals())
+        progress = self.progress()
+        bar = ProgressBar(1, progress.fraction, self._bar_width(), complete_style="cyan", finished_style="cyan")
+        spent = f"{100 * progress.fraction:.0f} % of {self._config.run.total_env_steps:,} env_steps"
+        if left := self._time_left(progress):
+            spent += f", {left}"
+        result = progress.return_text
         if (target := self._config.run.target_return) is not None:
             result += f", target {target:g}"
         overview = Table.grid(*(Column(no_wrap=True) for _ in range(3)), padding=(0, 2))
-        overview.add_row("budget", bar, progress)
+        overview.add_row("budget", bar, spent)
         overview.add_row("training return", self._sparkline(), result)
         rows_max = max(self._console.height - OTHER_LINES - len(self.seeds) - len(self._seeds_table), 1)
         return Group(*self._seeds_table, "", overview, "", self._table(rows_max))
@@ -422,14 +342,15 @@ class RunProgressDisplay:
         return node_table(rows)
 
     def _cells(self, node: NodeRow) -> dict[str, str]:
+        progress = progress_of([node.metrics])
         cells = {
             "node": node.name,
-            "env_steps": format_number(node.row, "env_steps"),
-            **summarise(node.row, verbose=self._verbose),
+            "env_steps": f"{progress.own_env_steps:,}",
+            **progress.texts(verbose=self._verbose),
             "state": state_text(node.state, node.queue_reason),
         }
-        if node.is_active and not node.is_reporting:
-            cells["SPS"] = "-"
+        if node.reason is not None and node.row.get("time_s", 0) > 0:  # The final table has the mean speed.
+            cells["SPS"] = format_speed(progress.own_env_steps / node.row["time_s"])
         if node.phase and (silent_s := node.silent_s):
             cells["state"] = state_text(node.state, f"no metrics for {silent_s:.0f} s")
         del cells["training return"]  # It is the same for all nodes, and is shown beside the table.
@@ -462,14 +383,15 @@ class RunProgressDisplay:
             self._read_seeds()
         self._console.print(Group(*self._seeds_table, "", self._table(len(self.nodes)), ""))
         result = self._result_text(status, stopped_by)
-        self.tell(f"{result} after {self._elapsed()} and {self._env_steps():,} env_steps")
+        progress = self.progress()
+        self.tell(f"{result} after {self._elapsed()} and {progress.env_steps:,} env_steps")
         self.tell(*(node.evidence for node in self.nodes.values()))
         best: list[str] = []
         with suppress(LookupError, TypeError, ValueError, ArithmeticError, AttributeError):
             best = describe_best(self._run, self._config.run, self._command)  # The fetched files are untrusted.
-        if not best and (line := describe_training_return(self._totals())):
+        if not best and (line := progress.describe_return()):
             self.tell(f"{line}  {self._sparkline()}")
-            if (span := self._totals().get("charts/episodic_span", 0.0)) >= OLD_SPAN:
+            if (span := progress.episode_span or 0.0) >= OLD_SPAN:
                 self.tell(
                     f"this return is old: each episode has lasted for {100 * span:.0f} % of the run, so earlier "
                     "models have played most of it. An evaluation gives the return of the final agent"
@@ -619,12 +541,6 @@ class _Output:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._output, name)
-
-
-def _connectivity(row: Mapping[str, float]) -> tuple[float, float]:
-    """Returns the fraction of its live peers with which a node averages its model, and the number of live peers."""
-    live = row["gossip/live"]
-    return row.get("gossip/averaged", 0) / max(live, 1), live
 
 
 def _names(nodes: Iterable[NodeRow]) -> str:

@@ -21,6 +21,7 @@ from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, NoMachin
 from zpala.gossip.messages import Status
 from zpala.gossip.phases import ENDED, EXITING, LEARNING
 from zpala.gossip.settings import DRAIN_S
+from zpala.runs.progress import DisplayState
 
 ABSENT_S = 1800.0  # longest wait while no machine of a running node can be reached
 ENDING_S = 30.0  # replaces ``ABSENT_S`` once the run is over or stopping; also the longest wait after SIGKILL
@@ -42,21 +43,6 @@ class ProcessStage(StrEnum):
     QUEUED = auto()  # Its job waits for Slurm.
     TRAINING = auto()
     ENDED = auto()
-
-
-class DisplayState(StrEnum):
-    """The words for a node's state in ``zpala launch``, ``status``, ``stop`` and the dashboard."""
-
-    NOT_STARTED = "not started"
-    QUEUED = "queued"
-    STARTING = "starting"
-    RUNNING = "running"
-    FINISHING = "finishing"
-    FINISHED = "finished"
-    STOPPED = "stopped"
-    FAILED = "failed"
-    UNREACHABLE = "unreachable"
-    UNKNOWN = "unknown"
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from zpala.cluster.action_executor import Backend, close_all, in_parallel, try_o
 from zpala.cluster.plan import copy_error, find_plan, is_on_machines, load_plan
 from zpala.cluster.ray.backend import RayObserver
 from zpala.cluster.ray.connection import connect
-from zpala.cluster.reconciler import DisplayState, ObservedNodeStatus
+from zpala.cluster.reconciler import ObservedNodeStatus
 from zpala.cluster.remote.backend import SshBackend
 from zpala.cluster.slurm.rendezvous_backends import RendezvousBackends
 from zpala.cluster.status_query_backend import StatusQueryBackend
@@ -34,8 +34,9 @@ from zpala.gossip.phases import LEARNING
 from zpala.gossip.plausibility import describe
 from zpala.runs.directory import UNFETCHED, LaunchMethod, node_path, read_facts
 from zpala.runs.log_tailing import last_row
-from zpala.runs.metrics_log import format_number, format_training_return, returns_of, summarise, training_return
+from zpala.runs.metrics_log import returns_of
 from zpala.runs.process_status import read_process_facts
+from zpala.runs.progress import DisplayState, NodeMetrics, progress_of
 from zpala.runs.rendezvous import facts_of
 from zpala.system.stdio import own_stdout, print_result, printable
 from zpala.system.tables_and_progress import render_table
@@ -55,6 +56,15 @@ class NodeReport(NamedTuple):
     observed_status: ObservedNodeStatus
     advice: str = ""
     last_row: Mapping[str, float] = MappingProxyType({})  # the final metrics of a node that has ended
+
+    def metrics(self, logged: Mapping[str, float] = MappingProxyType({})) -> NodeMetrics:
+        """Returns the node's newest metrics. Its status reply overrides the ``logged`` ones."""
+        row = {**logged, **self.last_row}
+        if (status := self.observed_status.status) is not None:
+            replied = metrics_of(status)
+            # A reply counts only the env_steps since the node's last start.
+            row |= replied | {"env_steps": max(replied["env_steps"], row.get("env_steps", 0))}
+        return NodeMetrics(row, self.observed_status.state, is_plausible=not self.advice)
 
 
 class StatusPoller:
@@ -260,14 +270,12 @@ def _cells(report: NodeReport, names: Mapping[int, str]) -> dict[str, str]:
         "job": observed_status.job,
         "machine": observed_status.machine,
     }
-    if report.last_row:
-        cells["env_steps"] = format_number(report.last_row, "env_steps")
-        cells["training return"] = format_training_return(report.last_row)
-    if (status := observed_status.status) is None:
-        return cells
-    cells["env_steps since start"] = f"{status.reported_state.progress.env_steps:,}"
-    cells |= summarise(metrics_of(status))
-    if report.host.address:  # Otherwise the status comes from a file.
+    progress = progress_of([report.metrics()])
+    status = observed_status.status
+    if status is not None or report.last_row:
+        cells["env_steps" if report.last_row else "env_steps since start"] = f"{progress.own_env_steps:,}"
+        cells |= progress.texts() | {"SPS": ""}  # A status reply has no speed.
+    if status is not None and report.host.address:  # Otherwise the status comes from a file.
         unheard = [peer.rank for peer in remaining_peers(status) if peer.liveness != Liveness.ALIVE]
         cells["not heard"] = ", ".join(names.get(rank, str(rank)) for rank in unheard)
     return cells
@@ -323,18 +331,17 @@ def _json_fields(report: NodeReport) -> Mapping[str, object]:
     }
     known = {"job": observed_status.job, "machine": observed_status.machine, "reason": observed_status.reason}
     facts |= {name: text for name, text in known.items() if text}
-    if row := report.last_row:
-        facts |= {"env_steps": row.get("env_steps"), "return": training_return(row)[0]}
-    if (status := observed_status.status) is not None:
+    status = observed_status.status
+    if status is not None or report.last_row:
+        progress = progress_of([report.metrics()])
+        facts |= {"env_steps": progress.own_env_steps, "return": progress.training_return}
+        facts["crashed_share"] = progress.crashed_share or 0.0
+    if status is not None:
         reported_state = status.reported_state
-        mean_return, crashed_share = training_return(status.returns)
         facts |= {
             "run": status.run_id.hex(),
             "phase": reported_state.phase,
-            "env_steps": reported_state.progress.env_steps,
             "updates": reported_state.progress.updates,
-            "return": mean_return,
-            "crashed_share": crashed_share or 0.0,
             "peers": [
                 {"rank": peer.rank, "liveness": peer.liveness, "averaged": peer.averaged} for peer in status.peers
             ],

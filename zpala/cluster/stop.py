@@ -10,7 +10,6 @@ from typing import NamedTuple
 from zpala.cluster.action_executor import TICK_S, Backend, NodeActionExecutor
 from zpala.cluster.reconciler import (
     DesiredState,
-    DisplayState,
     Goal,
     LauncherAction,
     ObservedNodeStatus,
@@ -24,6 +23,7 @@ from zpala.environments.settings import EnvironmentConfig
 from zpala.errors import RunDirectoryError
 from zpala.gossip.phases import ENDED
 from zpala.runs.directory import STOP_REQUEST, is_locked, lock, write_atomically
+from zpala.runs.progress import DisplayState
 from zpala.system.stdio import printable
 
 START_S = 15.0  # A starting node may need this long to answer, because it loads PyTorch.

@@ -52,7 +52,8 @@ from zpala.results.curves import (
 )
 from zpala.results.output_files import points_file, writing
 from zpala.runs.absent_nodes import best_elsewhere
-from zpala.runs.metrics_log import EVAL, EVAL_RETURN, format_training_return
+from zpala.runs.metrics_log import EVAL, EVAL_RETURN
+from zpala.runs.progress import NodeMetrics, progress_of
 from zpala.system.tables_and_progress import METRICS_SHOWN, render_table
 
 if TYPE_CHECKING:
@@ -222,15 +223,14 @@ def _table(runs: Sequence[RunCurves], panel: _Panel) -> str:
         table.add_column(column, justify="right")
     for run in runs:
         for curve in run.curves:
+            progress = progress_of([NodeMetrics(curve.rows[-1])])
             table.add_row(
                 run.label if len(panel.experiments[run.label]) == 1 else run.name,
                 curve.node,
                 _cell(curve.newest("env_steps"), ",.0f"),
                 _cell(curve.metric("time_s")[-1] / 60, ".1f"),
-                format_training_return(curve.rows[-1]),
-                _cell(
-                    curve.newest("charts/cluster_return_count") or curve.newest("charts/episodic_return_count"), ".0f"
-                ),
+                progress.return_text,
+                _cell(progress.episodes, ".0f"),
                 *(_cell(curve.newest(name), ".4g") for name in shown),
                 _cell(_mean_speed(curve), ",.0f"),
             )

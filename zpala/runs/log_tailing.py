@@ -5,13 +5,12 @@ from pathlib import Path
 from typing import Any
 
 from zpala.runs.log_file import LogLine, parse_log_line
-from zpala.runs.metrics_log import parse_rows
+from zpala.runs.metrics_log import numbers_of, parse_rows
 from zpala.system.output_rate_limit import LineSplitter
 
 # A reader that has fallen behind reads only the last this many bytes. It also limits the length of a line.
 BACKLOG_BYTES = 4_000_000
 TAIL_BYTES = 32_768
-NUMBER_MAX = 1e18  # A larger metric is ignored. Metrics from other machines are untrusted.
 
 
 class NodeLogTailer:
@@ -47,12 +46,7 @@ def last_lines(path: Path) -> list[str]:
 def last_row(directory: Path) -> dict[str, float]:
     """Returns the newest value of each numeric metric in the tail of a node's metrics.jsonl."""
     rows = parse_rows(last_lines(directory / "metrics.jsonl"))
-    return {
-        name: value
-        for row in rows
-        for name, value in row.items()
-        if isinstance(value, int | float) and abs(value) < NUMBER_MAX
-    }
+    return {name: value for row in rows for name, value in numbers_of(row).items()}
 
 
 class GrowingFile:

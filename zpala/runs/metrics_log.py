@@ -1,4 +1,4 @@
-"""Writes rows of metrics to metrics.jsonl and TensorBoard, and formats them for the console.
+"""Writes rows of metrics to metrics.jsonl and TensorBoard, reads them, and formats their values.
 
 To add a metric, see ``node/reporting/metrics.py``, which computes the rows. Statistics of a loss belong to
 their algorithm.
@@ -12,9 +12,7 @@ import math
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-
-from zpala.gossip.phases import LEARNING, Phase
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 if TYPE_CHECKING:
     from torch.utils.tensorboard import SummaryWriter
@@ -29,8 +27,9 @@ CONTROLLER_METRICS = "controller/"  # prefix of the controller's metrics; EVAL f
 EVAL_ENV_STEPS = "eval/cluster_env_steps"  # the env_steps at which the model was copied
 # The metrics for the mean return and the share of crashed episodes. All output calls the run-wide mean "the
 # training return".
-_OF_RUN = ("charts/cluster_return", "charts/cluster_crashed_share")
-_OF_NODE = ("charts/episodic_return", "charts/crashed_share")
+OF_RUN = ("charts/cluster_return", "charts/cluster_crashed_share")
+OF_NODE = ("charts/episodic_return", "charts/crashed_share")
+NUMBER_MAX = 1e18  # A larger metric is ignored. Metrics from other machines are untrusted.
 
 _log = logging.getLogger(__name__)
 
@@ -145,62 +144,19 @@ def parse_rows(lines: Iterable[str]) -> Iterator[dict[str, Any]]:
             yield row
 
 
-def summarise(row: Row, *, verbose: bool = False) -> dict[str, str]:
-    """Returns the main metrics of ``row`` as text by label, for ``zpala node``, ``launch`` and ``status``.
-
-    The commands print them in a line, or as the columns of a table. An empty text is left out.
-    """
-    texts = {
-        "SPS": _format_speed(row.get("charts/SPS")),
-        "training return": format_training_return(row),
-        "averaged with": _format_peers(row),
-    }
-    if verbose:
-        waiting = format_number(row, "gossip/staleness_wait_fraction", ".1%")
-        texts["time waiting"] = waiting.replace("%", " %")
-        texts["distance to peers"] = format_number(row, "gossip/consensus_distance", ".1e")
-    return texts
+def is_number(value: object) -> TypeGuard[float]:
+    return isinstance(value, int | float) and abs(value) < NUMBER_MAX
 
 
-def as_line(texts: Mapping[str, str]) -> str:
-    """Joins labels and their ``texts``, as in ``SPS 1,234  training return 431.2``."""
-    return "  ".join(f"{label} {text}" for label, text in texts.items() if text)
-
-
-def format_line(row: Row) -> str:
-    """Formats a row of metrics as the progress line of ``zpala node``."""
-    env_steps = format_number(row, "env_steps")
-    if row.get("cluster_env_steps") not in (None, row.get("env_steps")):
-        env_steps += f" (cluster {format_number(row, 'cluster_env_steps')})"
-    parts = [f"[{row['node']}]"] if "node" in row else []
-    parts.append(as_line({"env_steps": env_steps, **summarise(row)}))
-    return "  ".join(parts)
+def numbers_of(row: Row) -> dict[str, float]:
+    """Returns the metrics of ``row`` that are numbers, without NaN and absurdly large ones."""
+    return {name: value for name, value in row.items() if is_number(value)}
 
 
 def format_number(row: Row, key: str, form: str = ",.0f") -> str:
     """Formats the metric ``row[key]`` with the format spec ``form``, or gives "-" if missing."""
     value = row.get(key)
     return format(value, form) if isinstance(value, int | float) else "-"
-
-
-def _format_peers(row: Row) -> str:
-    """Formats how many of its live peers the node has recently averaged its model with, as in "3/7 peers".
-
-    The text is empty for the only node of a run, and for a node that is loading a peer's state or has only just
-    connected.
-    """
-    if row.get("gossip/averaged") and row.get("gossip/live"):
-        return f"{format_number(row, 'gossip/averaged')}/{format_number(row, 'gossip/live')} peers"
-    expects_peers = str(row.get("phase", Phase.RUNNING)) in LEARNING and (
-        row.get("gossip/exchanges") or row.get("gossip/unmet")
-    )
-    return "no peer" if expects_peers and row.get("gossip/live") == 0 else ""
-
-
-def _format_speed(value: object) -> str:
-    if not isinstance(value, int | float):
-        return "-"
-    return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
 
 
 def format_return(value: object, crashed_share: object = None) -> str:
@@ -223,33 +179,7 @@ def returns_of(row: Row) -> dict[str, float]:
 
     Metrics that are missing from ``row`` or not finite are left out.
     """
-    returns = {}
-    for name in (*_OF_RUN, *_OF_NODE):
-        value = row.get(name)
-        if isinstance(value, int | float) and abs(value) < 1e308:  # It may be NaN, or too large for a float.
-            returns[name] = float(value)
-    return returns
-
-
-def training_return(row: Row) -> tuple[float | None, float | None]:
-    """Returns the run-wide mean return and share of crashed episodes, or the node's own if ``row`` lacks those."""
-    returns = returns_of(row)
-    mean, crashed_share = _OF_RUN if _OF_RUN[0] in returns else _OF_NODE
-    return returns.get(mean), returns.get(crashed_share)
-
-
-def format_training_return(row: Row) -> str:
-    return format_return(*training_return(row))
-
-
-def describe_training_return(row: Row) -> str:
-    """Formats the training return in ``row`` as the result of a run that had no evaluation.
-
-    The text is "" if no episode has ended.
-    """
-    episodes = row.get("charts/cluster_return_count", row.get("charts/episodic_return_count"))
-    # Scripts read the number after the first word.
-    return f"return {format_training_return(row)} (training return of the last {episodes} episodes)" if episodes else ""
+    return {name: float(value) for name in (*OF_RUN, *OF_NODE) if is_number(value := row.get(name))}
 
 
 def format_evaluation(row: Row, measure: str) -> str:

@@ -25,12 +25,13 @@ from unittest.mock import patch
 from tests.cluster.simulation import require
 from zpala.cluster import reconciler
 from zpala.cluster.action_executor import try_observe
-from zpala.cluster.reconciler import DesiredState, DisplayState, Goal, LauncherAction, ObservedState
+from zpala.cluster.reconciler import DesiredState, Goal, LauncherAction, ObservedState
 from zpala.cluster.slurm import commands, rendezvous_backends, submission
 from zpala.cluster.slurm.commands import CLUSTER_FILE, LIMIT_S, SlurmClient, job_file
 from zpala.cluster.slurm.job import JobRestartState
 from zpala.cluster.stop import _outcome
 from zpala.errors import Error, ExitCode, SlurmUnanswered
+from zpala.runs.progress import DisplayState
 from zpala.runs.rendezvous import BEAT_S, Rendezvous, RendezvousEntry, hosts_of
 
 MODULES = {"commands": commands, "node": rendezvous_backends, "submission": submission}

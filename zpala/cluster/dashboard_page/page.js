@@ -4,9 +4,12 @@ const COLOURS = 7; // --c0 to --c6 in page.css
 const NAMES = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"; // labels of the runs, if there are several
 const CHARTS = [
   { key: "return", title: "Training return", about: "last 100 episodes; thin: the node's return; bold: of all nodes together" },
-  { key: "metric", title: "Metric", about: "env/: last 100 episodes, eval/: evaluations, such as the evaluation return; bold: mean" },
+  { key: "metric", title: "Metric", about: "env/: last 100 episodes, eval/: evaluations, losses/: last update; bold: mean" },
   { key: "sps", title: "Speed", about: "env_steps per second of a node; bold: mean" },
   { key: "distance", title: "Distance between models", about: "relative, when two nodes average; bold: mean", log: true },
+  ...Object.entries({
+    entropy: "Entropy", policy_loss: "Policy loss", value_loss: "Value loss", actor_loss: "Actor loss", critic_loss: "Critic loss", td_loss: "TD loss",
+  }).map(([key, title]) => ({ key, title, about: "of a node's last update; bold: mean" })),
 ];
 const STATES = { running: "good", finishing: "good", finished: "good" }; // all others: wait, or bad if there is advice
 const SVG = new Set(["svg", "line", "circle", "text", "title"]);
@@ -31,7 +34,7 @@ function number(value) {
 }
 
 function returnOf(runOrNode) {
-  const text = number(runOrNode.return);
+  const text = number(runOrNode.training_return);
   if (!runOrNode.crashed_share) return text;
   return `${text} (${Math.max(1, Math.round(100 * runOrNode.crashed_share))} % crashed)`;
 }
@@ -65,18 +68,17 @@ function showState(state) {
 }
 
 function showRun(run, index) {
-  const total = (key) => run.nodes.reduce((sum, node) => sum + (node[key] || 0), 0);
   const running = run.nodes.filter((node) => node.state === "running").length;
   const facts = {
     "training return": returnOf(run),
     env_steps: number(run.env_steps) + (run.budget ? ` of ${number(run.budget)}` : ""),
-    SPS: number(total("sps")),
+    SPS: number(run.sps),
     running: `${running} of ${run.nodes.length}`,
   };
   const ofPeers = (...parts) => (run.nodes.length > 1 ? parts : []);
   const rows = run.nodes.map((node) => [
     node.name, make("span", { class: kind(node) }, node.state + (node.reason ? ` (${node.reason})` : "")),
-    returnOf(node), number(node.env_steps), number(node.sps), ...ofPeers(node.peers || "–", number(node.distance)),
+    returnOf(node), number(node.own_env_steps), number(node.sps), ...ofPeers(node.peers.replace(" peers", "") || "–", number(node.distance)),
   ]);
   return make("section", { class: "run", "aria-labelledby": `run${index}` },
     make("h2", { id: `run${index}` }, prefix(index) + run.name),

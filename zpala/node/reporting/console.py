@@ -17,7 +17,8 @@ from zpala.gossip.messages import EndReason
 from zpala.gossip.plausibility import describe
 from zpala.node.reporting.next_commands import describe_next_commands, zpala_executable
 from zpala.runs.log_file import FORMATTER, LogFileHandler
-from zpala.runs.metrics_log import Row, describe_training_return, format_line
+from zpala.runs.metrics_log import Row
+from zpala.runs.progress import NodeMetrics, progress_of
 from zpala.system.logging_setup import set_handlers
 from zpala.system.stdio import print_error, print_result
 
@@ -72,7 +73,7 @@ class Console:
 
     def result(self, node: str, evaluation: str, last_row: Row) -> None:
         """Prints the run's result: the best ``evaluation``, or the training return if there was no evaluation."""
-        if text := evaluation or describe_training_return(last_row):
+        if text := evaluation or progress_of([NodeMetrics(last_row)]).describe_return():
             self._print(f"[{node}] {text}")
 
     def best_elsewhere(self, node: str, text: str) -> None:
@@ -121,6 +122,14 @@ class Console:
             return
         with suppress(OSError, ValueError):
             print_result(text)
+
+
+def format_line(row: Row) -> str:
+    """Formats a row of metrics as the progress line of ``zpala node``."""
+    progress = progress_of([NodeMetrics(row)])
+    cluster = f" (cluster {progress.env_steps:,})" if progress.env_steps != progress.own_env_steps else ""
+    line = f"env_steps {progress.own_env_steps:,}{cluster}  {progress.line()}"
+    return f"[{row['node']}]  {line}" if "node" in row else line
 
 
 class _StderrHandler(logging.Handler):
