@@ -1,5 +1,6 @@
 """``zpala/__init__.py`` imports a public name when it is first used, and nothing else with it."""
 
+import runpy
 import subprocess
 import sys
 
@@ -19,6 +20,12 @@ def modules_loaded_by(code: str) -> set[str]:
 
 def test_every_public_name_exists() -> None:
     assert [name for name in zpala.__all__ if not hasattr(zpala, name)] == []
+
+
+def test_another_system_is_refused_at_the_import(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "platform", "darwin")
+    with pytest.raises(ImportError, match="Linux"):
+        runpy.run_path(zpala.__file__)
 
 
 def test_help_loads_no_library_that_takes_long_to_import() -> None:

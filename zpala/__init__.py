@@ -11,9 +11,13 @@ Import every public name from ``zpala`` itself, because its modules may move.
 from __future__ import annotations
 
 import importlib
+import sys
 import typing
 
 from zpala.version import __version__
+
+if sys.platform != "linux":
+    raise ImportError(f"zpala needs Linux, but this system is {sys.platform}. Use a Linux machine, container or WSL.")
 
 if typing.TYPE_CHECKING:
     from zpala.api import Run, TrainingFailed, TrainOptions, evaluate, load_policy, plot, plot_episode, train, video

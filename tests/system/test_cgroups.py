@@ -79,7 +79,7 @@ def test_openmp_and_blas_start_no_more_threads_than_the_quota_allows(monkeypatch
 
 
 def test_the_cores_that_ray_has_reserved_are_not_shared(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("os.sched_getaffinity", lambda pid: set(range(64)), raising=False)
+    monkeypatch.setattr("os.sched_getaffinity", lambda pid: set(range(64)))
     monkeypatch.setattr("zpala.system.cgroups.cpu_quota", lambda root: None)
     monkeypatch.setenv(CORES_VARIABLE, "4")
     assert share_of_cores(nodes=2) == 4

@@ -27,10 +27,7 @@ def available_cores(root: Path = Path("/")) -> int:
     ``docker run --cpus=2``. A quota of 1.5 cores counts as 1, because the system pauses all threads
     of a process that exceeds its quota, including the thread that answers peers.
     """
-    try:
-        cores = len(os.sched_getaffinity(0))
-    except AttributeError, OSError:  # not Linux, or forbidden
-        cores = os.cpu_count() or 1
+    cores = len(os.sched_getaffinity(0))
     cores = min(cores, allocated_cores() or cores, reserved_cores() or cores)
     quota = cpu_quota(root)
     if quota is None:

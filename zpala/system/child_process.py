@@ -46,8 +46,6 @@ from zpala.system.watchdog import MARK, kill_marked
 
 StartMethod = Literal["spawn", "forkserver"]
 
-# On other systems, a fork of a process that has imported PyTorch can crash.
-CAN_FORK = sys.platform == "linux"
 START_LIMIT_S = 300.0  # importing PyTorch from a network drive takes minutes
 _KILL_LIMIT_S = 15.0  # a process that waits for a disk doesn't end even after SIGKILL
 _POLL_S = 0.02
@@ -233,8 +231,6 @@ def start_fork_server(*modules: str) -> StartMethod:
     The server imports ``modules`` in the background, so that its children don't have to. The result
     is "spawn" if the server can't be started, for example without a folder for temporary files.
     """
-    if not CAN_FORK:
-        return "spawn"
     with _lock, _main_script_hidden():
         multiprocessing.set_forkserver_preload(["zpala.system.fork_server_setup", *modules])
         temporary_folder, arguments = tempfile.tempdir, sys.argv

@@ -48,7 +48,7 @@ def free_bytes(root: Path = Path("/")) -> int:
 def used_bytes() -> int:
     """Returns this process's resident memory, without file pages, which the system can free."""
     usage = psutil.Process().memory_info()
-    return int(usage.rss - getattr(usage, "shared", 0))  # Only Linux counts them.
+    return int(usage.rss - usage.shared)
 
 
 def _cgroup_limits(root: Path) -> Iterator[tuple[int, int]]:

@@ -42,7 +42,7 @@ def bytes_by_owner(children: Collection[ChildProcess]) -> Counter[int]:
 def _parents() -> dict[int, int]:
     """Returns the parent's id for every process of this machine."""
     parents = {}
-    for name in os.listdir("/proc") if os.path.isdir("/proc") else []:
+    for name in os.listdir("/proc"):
         if name.isdigit():
             with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as file:
                 parents[int(name)] = int(file.read().rpartition(b")")[2].split()[1])

@@ -52,7 +52,7 @@ def flush_denormals() -> None:
 
 def with_low_priority[Result](create: Callable[[], Result]) -> Result:
     """Returns ``create()``. The threads that it starts yield their cores to the other threads of this process."""
-    # On Linux, each thread has its own priority, which new threads inherit and only root can raise again.
+    # Each thread has its own priority, which new threads inherit and only root can raise again.
     with ThreadPoolExecutor(1, initializer=os.nice, initargs=(_LOW_PRIORITY,)) as thread:
         return thread.submit(create).result()
 
@@ -64,12 +64,11 @@ def keep_freed_memory(mallopt: Callable[[int, int], int] | None = None) -> None:
     of a minibatch of 256 images. The price is that the process never shrinks. ``mallopt`` replaces
     glibc's function in tests.
     """
-    with suppress(OSError, AttributeError):  # another C library
-        mallopt = mallopt or ctypes.CDLL(None).mallopt
-        # Setting the trim threshold switches off glibc's adaptive mmap threshold. Without a larger
-        # mmap threshold, that would make everything slower.
-        if any(mallopt(_MMAP_THRESHOLD, size) for size in _LARGEST_KEPT_BYTES):
-            mallopt(_TRIM_THRESHOLD, 2**31 - 1)
+    mallopt = mallopt or ctypes.CDLL(None).mallopt
+    # Setting the trim threshold switches off glibc's adaptive mmap threshold. Without a larger
+    # mmap threshold, that would make everything slower.
+    if any(mallopt(_MMAP_THRESHOLD, size) for size in _LARGEST_KEPT_BYTES):
+        mallopt(_TRIM_THRESHOLD, 2**31 - 1)
 
 
 def share_of_cores(nodes: int) -> int:

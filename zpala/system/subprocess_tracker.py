@@ -1,7 +1,7 @@
 """Tracks the subprocesses of each environment instance, so that they can be killed after the instance crashes.
 
 Linux lists child processes per thread, but several instances can share a thread. So the list is compared before
-and after an instance's call. On other systems no subprocess is found, and the instance's ``close`` must end them.
+and after an instance's call.
 """
 
 from collections.abc import Iterator
@@ -59,5 +59,5 @@ class EnvSubprocessTracker:
 def _children_of_this_thread() -> set[int]:
     try:
         return set(map(int, Path("/proc/thread-self/children").read_bytes().split()))
-    except OSError:
+    except OSError:  # A kernel without CONFIG_PROC_CHILDREN lacks the file.
         return set()

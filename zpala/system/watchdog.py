@@ -7,7 +7,7 @@ GIL. The watchdog imports nothing of zpala, so it starts within milliseconds. It
 signals, so it outlives a SIGTERM that a scheduler sends to all processes.
 
 Programs may leave the group, for example if an environment starts them with ``setsid``. They still
-inherit the environment variable ``MARK``, by which ``kill_marked`` finds them on Linux.
+inherit the environment variable ``MARK``, by which ``kill_marked`` finds them.
 """
 
 import os
@@ -22,11 +22,10 @@ _SEARCHES_MAX = 20  # a process may start another one between the search and the
 
 
 def kill_marked(mark: str) -> None:
-    """Kills all processes whose environment variable ``MARK`` equals ``mark`` (Linux only)."""
+    """Kills all processes whose environment variable ``MARK`` equals ``mark``."""
     entry = f"{MARK}={mark}".encode()
     for _ in range(_SEARCHES_MAX):
-        names = os.listdir("/proc") if os.path.isdir("/proc") else []
-        marked = [int(name) for name in names if name.isdigit() and entry in variables_of(name)]
+        marked = [int(name) for name in os.listdir("/proc") if name.isdigit() and entry in variables_of(name)]
         if not marked:
             return
         for pid in marked:

@@ -35,8 +35,6 @@ from zpala.system.global_state import preserve_global_state, preserved_random_st
 from zpala.system.subprocess_tracker import EnvSubprocessTracker
 
 STATE_COPY_SHARE = 0.01  # The largest fraction of the time that copying wrappers' states may take.
-# Only Linux counts the resource usage of a single thread.
-_THIS_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
 
 # Maps the ``id()`` of each unwrapped environment to the adapter that owns it, across all runners of this process.
 _users: WeakValueDictionary[int, EnvAdapter] = WeakValueDictionary()
@@ -177,13 +175,13 @@ class EnvRunner:
             return
         self._preflight_calls = self._preflight_calls or [0] * self._job.simulators
         with preserved_random_states:  # A preflight check reseeds, and may run in the user's program.
-            waits = resource.getrusage(_THIS_THREAD).ru_nvcsw
+            waits = resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
             began = time.perf_counter()
             cpu_began = time.thread_time()
             self._serve(request, row, reply)
             # CPU time is unaffected by other busy processes, but omits blocking.
             # So use wall time if the thread blocked.
-            has_waited = resource.getrusage(_THIS_THREAD).ru_nvcsw > waits
+            has_waited = resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw > waits
             reply.cpu_s = time.thread_time() - cpu_began
             reply.busy_s = time.perf_counter() - began if has_waited else reply.cpu_s
 

@@ -16,7 +16,6 @@ import logging
 import os
 import shutil
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -99,7 +98,7 @@ def _obstacle(config: Config) -> str | None:
     if config.network.lstm_size:
         return "the network has an LSTM"
     # PyTorch chooses its compiler in the same way.
-    program = os.environ.get("CXX", "clang++" if sys.platform == "darwin" else "g++")
+    program = os.environ.get("CXX", "g++")
     if shutil.which(program) is None:
         return f"the C++ compiler {program} is not installed"
     return None
