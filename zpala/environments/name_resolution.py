@@ -28,7 +28,7 @@ from zpala.system.user_code.imports import AttributeNotFound, load
 from zpala.system.user_code.pickled_objects import registrations_of
 from zpala.system.user_code.references import CodeReference
 
-OLD_GYM = "use --env examples/old_gym.py:make --env-arg id=PACKAGE:NAME"
+OLD_GYM = "give --env a function that converts the environment to a gymnasium.Env, as the package shimmy does"
 _OLD_ATARI_ID = re.compile(
     r"(ale_py:)?(?P<game>(ALE/)?\w+?)(?P<ram>-ram)?(?P<variant>Deterministic|NoFrameskip)?(?P<version>-v\d)"
 )

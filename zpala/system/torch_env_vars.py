@@ -13,7 +13,7 @@ def torch_variables() -> dict[str, str]:
     These libraries read them on import. The effects are:
 
     * Waiting OpenMP threads sleep instead of spinning. Otherwise nodes on one machine block each
-      other's cores (two nodes with two threads each on two cores learned 20 to 140 times slower).
+      other's cores, which makes learning tens of times slower.
     * Large tensors use pages of 2 MB. This saves 2 to 9 % of an update of PPO with images.
     * The thread count follows the CPU limit of a container or Slurm job, which OpenMP and BLAS would ignore.
     """

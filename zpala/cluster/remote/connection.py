@@ -226,8 +226,8 @@ class SshConnection:
     def _zpala_advice(self, python: str) -> str:
         command = self.install_command(python, "./zpala")
         return (
-            f"{_NAME_PYTHON}, or copy this machine's clone of zpala into the folder zpala there, "
-            f"and install it: {command}"
+            f"{_NAME_PYTHON}, or install the same zpala there: copy its wheel or its clone, and pass that to pip, "
+            f"as in: {command}"
         )
 
 

@@ -15,8 +15,8 @@ averages it before the node acts with it. Of an update with several optimiser st
 
 import math
 
-# The highest factor of the learning rate with one exchange per update. With 16 nodes of pala on Breakout, it was
-# better than 8. Higher ones were not tried.
+# The highest factor of the learning rate with one exchange per update. It is tuned for 16 nodes of pala on Breakout,
+# and higher values are untested.
 FACTOR_AT_ONE_EXCHANGE = 12.0
 
 
