@@ -1,9 +1,8 @@
-"""Compares ``zpala.Gossip`` with an all-reduce in three training loops, and measures the cost of ``step()``.
+"""Compares ``zpala.Gossip`` with an all-reduce in three training loops.
 
-    python -m tests.benchmarks.allreduce curves
-    python -m tests.benchmarks.allreduce step --mb 100
+    python -m tests.benchmarks.allreduce
 
-``curves`` runs three examples, each in four processes on this machine. The stable-baselines3 example needs the group
+It runs three examples, each in four processes on this machine. The stable-baselines3 example needs the group
 ``bench``. For the all-reduce, ``AllReduce`` replaces ``zpala.Gossip`` and averages the gradients of every step over all
 processes (torch.distributed with gloo). The programs and their data stay the same. Both methods also run with one slow
 process, and with one process that is killed.
@@ -16,7 +15,6 @@ import itertools
 import multiprocessing
 import os
 import re
-import resource
 import runpy
 import signal
 import statistics
@@ -39,7 +37,6 @@ from torch import Tensor, nn
 import zpala
 from tests.benchmarks.results import Result, append_result, markdown_table, select, source_commit
 from tests.ports import free_ports
-from zpala.diagnostics.bench import machine, machine_text
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 KINDS = ("zpala", "all-reduce")
@@ -112,8 +109,7 @@ class Outcome:
         return next(((seconds, steps) for seconds, steps, value in self.points if task.learned(value)), None)
 
 
-# ---- code of the child processes
-# ---------------------------------------------------------------------------------------------------------
+# ---- code of the child processes -------------------------------------------------------------------------------------
 
 
 class Disturbance:
@@ -234,8 +230,7 @@ def run_example(
         pipe.send((time.monotonic(), f"failed {type(error).__name__}: {reason}"))
 
 
-# ---- curves
-# ----------------------------------------------------------------------------------------------------------------------
+# ---- the comparison --------------------------------------------------------------------------------------------------
 
 
 def run(task: Task, kind: str, fault: str, size: int, limit_s: float, *, in_lock_step: bool = False) -> list[Outcome]:
@@ -310,7 +305,13 @@ def table(results: Sequence[Result]) -> str:
     return markdown_table(["example", "method", *FAULTS.values()], rows)
 
 
-def curves(options: argparse.Namespace) -> None:
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
+    parser.add_argument("--processes", type=int, default=4)
+    parser.add_argument("--limit", type=float, default=150.0, help="seconds after which a run is ended")
+    parser.add_argument("--data", type=Path, default=Path("allreduce.jsonl"))
+    options = parser.parse_args()
     results = []
     for name, fault, kind in itertools.product(options.tasks, FAULTS, KINDS):
         outcomes = run(TASKS[name], kind, fault, options.processes, options.limit)
@@ -319,99 +320,6 @@ def curves(options: argparse.Namespace) -> None:
         results.append(facts | steps_until_learned(TASKS[name], undisturbed))
         append_result(options.data, results[-1])
     print(table(results))
-
-
-# ---- the cost of a step
-# ----------------------------------------------------------------------------------------------------------------
-
-
-def time_steps(pipe: Connection, megabytes: float, seconds: float, hosts: str | None) -> None:
-    """Trains a linear layer with Adam.
-
-    Sends the peak memory in MB, and the wall and CPU time of every ``gossip.step()`` in ms.
-    """
-    torch.set_num_threads(1)
-    width = round((megabytes * 1e6 / 4) ** 0.5)
-    model = nn.Linear(width, width, bias=False)
-    optimizer = torch.optim.Adam(model.parameters(), lr=1e-5)
-    x, times = torch.randn(8, width), []
-    with contextlib.ExitStack() as stack:
-        gossip = None if hosts is None else stack.enter_context(zpala.Gossip(model, optimizer, peers=hosts))
-        began = time.monotonic()
-        while time.monotonic() < began + seconds:
-            optimizer.zero_grad()
-            (model(x) - x).square().mean().backward()
-            optimizer.step()
-            before = time.perf_counter(), time.thread_time()
-            if gossip is not None:
-                gossip.step()
-            times.append((1000 * (time.perf_counter() - before[0]), 1000 * (time.thread_time() - before[1])))
-        exchanges = 0 if gossip is None else gossip._connection.deltas_applied
-        pipe.send(
-            {"ms": times, "exchanges": exchanges, "peak_mb": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1000}
-        )
-
-
-def steps(options: argparse.Namespace) -> None:
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(PRELOADED)
-    with tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder:
-        hosts = Path(folder, "hosts.txt")
-        hosts.write_text("".join(f"127.0.0.1:{port}\n" for port in free_ports(2)), encoding="utf-8")
-        found = []
-        for peers in (None, str(hosts)):
-            pipes, processes = [], []
-            for _ in range(2):
-                receiver, sender = context.Pipe(duplex=False)
-                processes.append(
-                    context.Process(target=time_steps, args=(sender, options.mb, options.seconds, peers), daemon=True)
-                )
-                processes[-1].start()
-                sender.close()
-                pipes.append(receiver)
-            for pipe in pipes:
-                if not pipe.poll(START_TIMEOUT_S + 2 * options.seconds):
-                    raise TimeoutError("a process sent no result")
-            found.append([pipe.recv() for pipe in pipes])
-            for process in processes:
-                process.join(START_TIMEOUT_S)
-    alone, together = found
-    ms, cpu_ms = (
-        sorted(values) for values in zip(*(times for process in together for times in process["ms"]), strict=True)
-    )
-    print(
-        f"gossip.step() of a model of {options.mb:g} MB, two processes, {len(ms)} steps in {options.seconds:g} s each"
-    )
-    print(
-        f"median {statistics.median(ms):.2f} ms, mean {statistics.fmean(ms):.1f} ms, "
-        f"99 % below {ms[int(0.99 * len(ms))]:.0f} ms, "
-        f"longest {ms[-1]:.0f} ms (CPU time: {cpu_ms[-1]:.0f} ms)"
-    )
-    print(f"{sum(process['exchanges'] for process in together) / 2 / options.seconds:.2f} exchanges/s")
-    print(f"steps without gossip: {sum(len(process['ms']) for process in alone)}")
-    print(
-        f"peak memory {max(p['peak_mb'] for p in together):,.0f} MB, "
-        f"without gossip {max(p['peak_mb'] for p in alone):,.0f} MB"
-    )
-
-
-def main(arguments: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    commands = parser.add_subparsers(required=True)
-    command = commands.add_parser("curves", help="compare loss and return with an all-reduce")
-    command.set_defaults(run=curves)
-    command.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
-    command.add_argument("--processes", type=int, default=4)
-    command.add_argument("--limit", type=float, default=150.0, help="seconds after which a run is ended")
-    command.add_argument("--data", type=Path, default=Path("allreduce.jsonl"))
-    command = commands.add_parser("step", help="time and memory of gossip.step()")
-    command.set_defaults(run=steps)
-    command.add_argument("--mb", type=float, default=100.0, help="size of the model")
-    command.add_argument("--seconds", type=float, default=20.0)
-    options = parser.parse_args(arguments)
-    facts = machine()
-    options.run(options)
-    print(machine_text(facts))
 
 
 if __name__ == "__main__":

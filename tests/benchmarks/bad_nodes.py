@@ -24,7 +24,7 @@ import zpala
 from tests.benchmarks import bad_nodes_task
 from tests.benchmarks.bad_nodes_task import EPISODE_STEPS, INJECTED, READINGS
 from tests.benchmarks.nodes import POLL_S, LocalNodes, Row
-from tests.benchmarks.results import Result, append_result, markdown_table, read_results, select, source_commit
+from tests.benchmarks.results import Result, append_result, commits, markdown_table, read_results, select, source_commit
 from zpala.errors import ExitCode
 
 CODE = bad_nodes_task.__file__
@@ -194,22 +194,16 @@ def share_of_gain(result: Result, results: Sequence[Result]) -> str:
     return f"{(result['return'] - untrained) / statistics.mean(gains):.2f}" if gains else "?"
 
 
-def faults_table(results: Sequence[Result], without_rule: Sequence[Result] = ()) -> str:
-    """Returns a Markdown table with each seed's share of the gain. ``without_rule`` has runs of code that lacks it."""
+def faults_table(results: Sequence[Result]) -> str:
+    """Returns a Markdown table with each seed's share of the gain."""
     rows = []
     for algorithm in TASKS:
         for fault, description in FAULTS.items():
-            arm = f"{algorithm}:{fault}:4"
-            cells = []
-            for data in (results, without_rule):
-                runs = sorted(select(data, arm=arm), key=lambda result: result["seed"])
-                cells.append(" / ".join(share_of_gain(result, results) for result in runs))
-            if cells[0]:
+            if runs := sorted(select(results, arm=f"{algorithm}:{fault}:4"), key=lambda result: result["seed"]):
                 response = "notice" if fault in ONLY_REPORTED else "copy"
-                rows.append((description, f"`{algorithm}`", response, *cells))
-    return markdown_table(
-        ["fault of one node", "algorithm", "response", "share of the gain", "without the checks"], rows
-    )
+                shares = " / ".join(share_of_gain(run, results) for run in runs)
+                rows.append((description, f"`{algorithm}`", response, shares, commits(runs)))
+    return markdown_table(["fault of one node", "algorithm", "response", "share of the gain", "commits"], rows)
 
 
 def healthy_table(results: Sequence[Result]) -> str:

@@ -20,7 +20,7 @@ import numpy as np
 
 import zpala
 from tests.benchmarks.nodes import LocalNodes, Row
-from tests.benchmarks.results import Result, append_result, markdown_table, read_results, select, source_commit
+from tests.benchmarks.results import Result, append_result, commits, markdown_table, read_results, select, source_commit
 from zpala.errors import ExitCode
 
 HERE = Path(__file__).resolve().parent
@@ -118,7 +118,8 @@ def table(results: Sequence[Result]) -> str:
     """Returns a Markdown table with the means of the seeds. Returns also have their standard errors."""
     rows = []
     for count, arm in product(sorted({len(result["nodes"]) for result in results}), ARMS):
-        runs = [result["nodes"] for result in select(results, arm=arm) if len(result["nodes"]) == count]
+        seeds = [result for result in select(results, arm=arm) if len(result["nodes"]) == count]
+        runs = [result["nodes"] for result in seeds]
         # Each array has the shape [seeds, nodes].
         values = {name: np.array([[node[name] for node in nodes] for nodes in runs]) for name in runs[0][0]}
         slow = count // GROUP
@@ -130,10 +131,11 @@ def table(results: Sequence[Result]) -> str:
             mean_and_error(fast_returns.tolist()),
             mean_and_error(values["return"][:, -slow:].mean(axis=1).tolist()),
             f"{100 * values['distance'].mean():.2f} %",
+            commits(seeds),
         )
         rows.append(cells)
     headings = ["nodes", "arm", "seeds", "evaluation return: fast nodes", "slow nodes"]
-    return markdown_table([*headings, "distance from the average model"], rows)
+    return markdown_table([*headings, "distance from the average model", "commit"], rows)
 
 
 def mean_and_error(values: Sequence[float]) -> str:

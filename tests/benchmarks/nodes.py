@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 
 from tests.end_to_end.processes import ZPALA, Process, Processes
-from tests.faults.bad_link import BadLink
 from tests.ports import free_ports
 from zpala.errors import ExitCode
 from zpala.runs.metrics_log import parse_rows, read_rows
@@ -45,23 +44,15 @@ class LocalNodes(ExitStack):
     """The nodes of one run in a temporary folder. Leaving the ``with`` block kills them and deletes the folder.
 
     There is one node for each of ``extras``, which is the end of its line in hosts.txt, such as "envs=8" or "".
-    ``round_trip_ms`` is added to every connection.
     """
 
-    def __init__(self, extras: Sequence[str] = ("",), round_trip_ms: float = 0.0) -> None:
+    def __init__(self, extras: Sequence[str] = ("",)) -> None:
         super().__init__()
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="zpala-bench-")))
         self.running: dict[int, Process] = {}
         self._ports = free_ports(len(extras))
         self._first_node = NewRows(self.directory(0))
-        lines = []
-        for rank, (port, extra) in enumerate(zip(self._ports, extras, strict=True)):
-            public_port = port
-            if round_trip_ms:
-                link = self.enter_context(BadLink(("127.0.0.1", port)))
-                link.delay_s = round_trip_ms / 2000
-                public_port = link.port
-            lines.append(f"n{rank} 127.0.0.1:{public_port} {extra}\n")
+        lines = [f"n{rank} 127.0.0.1:{self._ports[rank]} {extra}\n" for rank, extra in enumerate(extras)]
         (self.folder / "hosts.txt").write_text("".join(lines))
         self._processes = self.enter_context(closing(Processes(self.folder)))
 

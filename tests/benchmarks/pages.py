@@ -1,14 +1,13 @@
 """Generates the tables and curves of the results pages from their data: ``python -m tests.benchmarks.pages``."""
 
 from tests.benchmarks import (
+    allreduce,
     atari_games,
     atari_speed,
     bad_nodes,
-    defaults,
     lock_and_averaging,
     many_simulators,
     papers,
-    published,
     same_run,
     scaling,
 )
@@ -28,28 +27,28 @@ def tables() -> dict[str, dict[str, str]]:
     # A name with a hyphen is a variant of its task, such as one with another algorithm.
     plain_controllers = [run for run in data("controllers") if "-" not in run["task"]]
     return {
-        "papers.md": {
-            "atari": papers.published_table(data("papers")),
-            "games": papers.games_table(data("papers")),
+        "README.md": {
+            "race": race.table(data("race")),
             "atari-3": atari_games.atari_3_table(data("atari-scores")),
             "further-games": atari_games.further_table(data("atari-scores")),
             "speed-up": scaling.gain_table(data("scaling")),
+            "peers": peers.table(data("peers")),
+        },
+        "papers.md": {
+            "atari": papers.one_node_table(data("papers")),
+            "games": papers.games_table(data("papers")),
             "speed": atari_speed.table(data("atari-speed")),
             "lock": lock_and_averaging.table(data("lock-and-averaging")),
         },
         "simulators.md": {
             "controllers": controllers.table(plain_controllers),
             "preset": suite.table(data("suite")),
-            "published": published.table(data("published")),
-            "defaults": defaults.table(data("defaults")),
+            "published": papers.mujoco_table(data("published")),
             "same-run": same_run.table(data("same-run")),
         },
         "runtime.md": {
-            "race": race.table(data("race")),
-            "peers": peers.table(data("peers")),
-        },
-        "../concepts/exchange.md": {
-            "faults": bad_nodes.faults_table(data("bad-nodes"), data("bad-nodes-unchecked")),
+            "faults": bad_nodes.faults_table(data("bad-nodes")),
+            "allreduce": allreduce.table(data("allreduce")),
         },
     }
 
@@ -62,10 +61,6 @@ def main() -> None:
     same_run.draw(data("same-run"), "film", RESULTS / "film-returns.png")
     many_simulators.draw(data("many-simulators"), "film", RESULTS / "many-simulators.png")
     scaling.draw(data("scaling"), RESULTS / "scaling.png")
-    papers.draw(data("papers"), papers.PICTURE)
-    papers.draw_breakout(data("papers"), RESULTS / "breakout.png")
-    atari_games.draw_atari_3(data("atari-scores"), RESULTS / "atari-3.png")
-    peers.draw_kills(data("peers"), RESULTS / "kills.png")
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 BAND_POINTS = 200
+COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7")
 
 
 def draw_band(axes: Axes, curves: Sequence[Sequence[Sequence[float]]], colour: str, label: str) -> None:

@@ -25,10 +25,6 @@ def append_result(file: Path, result: Mapping[str, object]) -> None:
         print(json.dumps(result), file=stream)
 
 
-def write_results(file: Path, results: Iterable[Result]) -> None:
-    file.write_text("".join(f"{json.dumps(result)}\n" for result in results), encoding="utf-8")
-
-
 def select(results: Iterable[Result], **fields: object) -> list[Result]:
     return [result for result in results if fields.items() <= result.items()]
 
@@ -41,6 +37,11 @@ def median_and_range(values: Sequence[float]) -> str:
     if len(values) < 2:
         return "".join(map(number, values))
     return f"{number(statistics.median(values))} ({number(min(values))} to {number(max(values))})"
+
+
+def commits(results: Iterable[Result]) -> str:
+    """Returns the commits on which ``results`` were measured, for a cell of a table."""
+    return ", ".join(dict.fromkeys(result["commit"] for result in results))
 
 
 def markdown_table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> str:

@@ -21,14 +21,23 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tests.benchmarks.nodes import LocalNodes, batch_counts, learning_curve, time_spent
-from tests.benchmarks.results import ROOT, Result, append_result, markdown_table, number, read_results, source_commit
+from tests.benchmarks.pictures import COLOURS
+from tests.benchmarks.results import (
+    ROOT,
+    Result,
+    append_result,
+    commits,
+    markdown_table,
+    number,
+    read_results,
+    source_commit,
+)
 
 HERE = Path(__file__).resolve().parent
 NEAR = 0.8  # share of one node's final return that a curve must reach
 GRID_POINTS = 200  # number of points in a curve
 START_GAP_S = 1.0
 FILM_RETURNS = {"published, after 200,000": -0.41, "without control": -2.29}
-COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7")
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,8 +165,9 @@ def table(results: Sequence[Result]) -> str:
         arms = by_nodes(results, task)
         alone = arms.pop(1, [])
         for nodes, together in arms.items():
-            rows.append([f"`{task}`", nodes, final_returns(alone), final_returns(together), speed_up(alone, together)])
-    return markdown_table(["task", "N", "training return, one node", "N nodes", "speed-up"], rows)
+            returns = [final_returns(alone), final_returns(together)]
+            rows.append([f"`{task}`", nodes, *returns, speed_up(alone, together), commits(alone + together)])
+    return markdown_table(["task", "N", "training return, one node", "N nodes", "speed-up", "commits"], rows)
 
 
 def draw(results: Sequence[Result], task: str, picture: Path) -> None:

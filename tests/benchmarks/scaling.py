@@ -2,7 +2,6 @@
 
     python -m tests.benchmarks.scaling speed-up    # 1, 4 and 16 nodes on three games, and further arms on Breakout
     python -m tests.benchmarks.scaling sticky      # 1 and 16 nodes on Boxing and Breakout, with sticky actions
-    python -m tests.benchmarks.scaling minatar     # 1, 4 and 8 nodes, with and without the rule (pip install minatar)
     python -m tests.benchmarks.scaling speed-up --only Breakout-16 --seeds 1 --env-steps 100000
 
 First, two nodes are timed with the settings of each arm, on a core each, over a link of limited bandwidth. Only that
@@ -30,9 +29,17 @@ from pathlib import Path
 
 import zpala
 from tests.benchmarks.nodes import LocalNodes, Row
-from tests.benchmarks.pictures import count_runs, draw_band
-from tests.benchmarks.results import Result, append_result, markdown_table, number, read_results, select, source_commit
-from tests.benchmarks.same_run import COLOURS
+from tests.benchmarks.pictures import COLOURS, count_runs, draw_band
+from tests.benchmarks.results import (
+    Result,
+    append_result,
+    commits,
+    markdown_table,
+    number,
+    read_results,
+    select,
+    source_commit,
+)
 from tests.end_to_end.processes import ZPALA
 from tests.sim.cluster import NUMEL, VirtualCluster
 from zpala.errors import ExitCode
@@ -53,10 +60,7 @@ SIMULATED_UPDATES = 200
 IDLE_CPU_SHARE = 0.85  # A timed node that got less of its core has shared it, so its speed doesn't count.
 # On crowded cores, short timeouts would declare healthy nodes dead.
 SETTINGS = ("node.threads=1", "gossip.dead_s=60", "gossip.exchange_timeout_s=60", "gossip.start_timeout_s=900")
-LEARNERS = {
-    "a2c": "--preset pala",
-    "nstep_q": "--algorithm nstep_q --num-envs 16 --set algorithm.optimizer=soap --set network.name=small_cnn",
-}
+LEARNER = "--preset pala"
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +75,6 @@ class Arm:
     nodes: int
     env_steps: int
     budget: int = 2_500_000
-    learner: str = "a2c"
     has_rule: bool = True
     link_mbit: int = 1000
     checkpoints: int = 8
@@ -79,8 +82,6 @@ class Arm:
     @property
     def name(self) -> str:
         words = [self.game, str(self.nodes)]
-        if self.learner != "a2c":
-            words.append(self.learner)
         if not self.has_rule:
             words.append("without-rule")
         if self.link_mbit != 1000:
@@ -99,7 +100,7 @@ class Arm:
         settings = " ".join(f"--set {setting}" for setting in (*SETTINGS, *scaling))
         callback = f"{CALLBACK}:Overrides({','.join(map(repr, arguments))})"
         run = f"--env {self.env} --workers 0 --total-env-steps {self.budget}"
-        return [*f"{LEARNERS[self.learner]} {run} {settings}".split(), "--callback", callback]
+        return [*f"{LEARNER} {run} {settings}".split(), "--callback", callback]
 
 
 def atari(game: str, nodes: int) -> Arm:
@@ -118,13 +119,6 @@ TASKS = {
         replace(atari(game, nodes), game=f"sticky-{game}", env=f"ALE/{game}-v5")
         for game in ("Boxing", "Breakout")
         for nodes in (1, 16)
-    ],
-    "minatar": [
-        Arm("MinAtar", "MinAtar/SpaceInvaders-v1", nodes, 300_000, 1_000_000, learner, has_rule)
-        for learner in LEARNERS
-        for nodes in (1, 4, 8)
-        for has_rule in (True, False)
-        if has_rule or nodes > 1
     ],
 }
 
@@ -280,7 +274,7 @@ def env_steps_until(curve: Sequence[Sequence[float]], level: float) -> float:
 
 def speed_ups(results: Sequence[Result], run: Result) -> list[str]:
     """Returns how many times fewer env_steps per node, and less time, ``run`` needs for one node's last return."""
-    baseline = longest_runs(results, game=run["game"], learner=run["learner"], nodes=1)
+    baseline = longest_runs(results, game=run["game"], nodes=1)
     if not baseline or run["nodes"] == 1:
         return ["", ""]
     level = statistics.mean(single["curve"][-1][1] for single in baseline)
@@ -297,7 +291,7 @@ def speed_ups(results: Sequence[Result], run: Result) -> list[str]:
 def table(results: Sequence[Result]) -> str:
     """Returns a row for each arm, with the final return and the speed-ups of each seed."""
     rows = []
-    in_order = sorted(select(results, kind="run"), key=lambda run: (run["game"], run["learner"], run["nodes"]))
+    in_order = sorted(select(results, kind="run"), key=lambda run: (run["game"], run["nodes"]))
     for name in dict.fromkeys(run["name"] for run in in_order):
         runs = longest_runs(results, name=name)
         speed = speed_of(results, name)
@@ -327,31 +321,18 @@ def gain_table(results: Sequence[Result]) -> str:
     rows = []
     for _, nodes, name in sorted({(run["game"], run["nodes"], run["name"]) for run in longest_runs(results)}):
         if nodes > 1:
-            seeds = [speed_ups(results, run) for run in longest_runs(results, name=name)]
-            rows.append([name, len(seeds), *map(span, zip(*seeds, strict=True))])
-    return markdown_table(["game and nodes", "seeds", "times fewer env_steps", "times less time, estimated"], rows)
-
-
-def rule_table(results: Sequence[Result]) -> str:
-    """Returns a row for each learner and number of nodes on MinAtar, with and without the rule."""
-    rows = []
-    for learner, nodes in sorted({(run["learner"], run["nodes"]) for run in longest_runs(results, game="MinAtar")}):
-        returns, speeds = [], []
-        for has_rule in (True, False):
-            runs = longest_runs(results, game="MinAtar", learner=learner, nodes=nodes, has_rule=has_rule)
-            speed = speed_of(results, runs[0]["name"]) if runs else None
-            returns.append(number(statistics.median(run["after_final_averaging"][0] for run in runs)) if runs else "")
-            speeds.append(number(speed) if speed else "")
-        rows.append([learner, nodes, *returns, *speeds])
-    headings = ["final return: with the rule", "without", "env_steps/s per node: with the rule", "without"]
-    return markdown_table(["algorithm", "nodes", *headings], rows)
+            runs = longest_runs(results, name=name)
+            seeds = [speed_ups(results, run) for run in runs]
+            rows.append([name, len(seeds), *map(span, zip(*seeds, strict=True)), commits(runs)])
+    headings = ["game and nodes", "seeds", "times fewer env_steps", "times less time, estimated", "commits"]
+    return markdown_table(headings, rows)
 
 
 def draw(results: Sequence[Result], picture: Path) -> None:
     """Draws the evaluation returns of 1, 4 and 16 nodes over the env_steps per node, and over the estimated time."""
     from matplotlib.figure import Figure
 
-    runs = longest_runs(results, has_rule=True, link_mbit=1000, learner="a2c")
+    runs = longest_runs(results, has_rule=True, link_mbit=1000)
     runs = [run for run in runs if run["curve"] and speed_of(results, run["name"])]
     # The curves of Seaquest rise and fall by as much as they gain, so only the table has that game.
     games = [game for game in ("Breakout", "Pong") if select(runs, game=game)]
@@ -398,7 +379,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         time_in_rounds([arm for arm in arms.values() if arm.game == game], options.data)
     measure(chosen, options.seeds, options.data, options.runs, options.episodes)
     results = read_results(options.data)
-    print(rule_table(results) if options.task == "minatar" else table(results))
+    print(table(results))
     draw(results, options.data.with_suffix(".png"))
 
 

@@ -3,15 +3,10 @@
 Many nodes on one machine then run as fast as if each had a machine of its own.
 """
 
-import os
 import time
-from pathlib import Path
 from typing import Any
 
 import gymnasium
-
-SLOWNESS_VARIABLE = "BENCH_SLOWNESS"  # slows down a single node; environment arguments must be equal on all nodes
-LEDGER_VARIABLE = "BENCH_LEDGER"  # names the file to which ``Sleeping`` appends the time of every step
 
 
 class Sleeping(gymnasium.Wrapper[Any, Any, Any, Any]):
@@ -22,20 +17,17 @@ class Sleeping(gymnasium.Wrapper[Any, Any, Any, Any]):
 
     def __init__(self, id: str, step_s: float) -> None:
         super().__init__(gymnasium.make(id))
-        self._step_s = step_s * float(os.environ.get(SLOWNESS_VARIABLE, "1"))
+        self._step_s = step_s
 
     def step(self, action: Any) -> tuple[Any, Any, bool, bool, dict[str, Any]]:
-        """Sleeps, steps the environment, and records the time."""
         time.sleep(self._step_s)
-        with Path(os.environ.get(LEDGER_VARIABLE, os.devnull)).open("a", encoding="utf-8") as ledger:
-            ledger.write(f"{time.monotonic()}\n")
         return super().step(action)
 
 
 class _Slow(gymnasium.Wrapper[Any, Any, Any, Any]):
     def __init__(self, environment: gymnasium.Env[Any, Any], step_s: float) -> None:
         super().__init__(environment)
-        self._step_s = step_s * float(os.environ.get(SLOWNESS_VARIABLE, "1"))
+        self._step_s = step_s
         self._free_at = 0.0
 
     def step(self, action: Any) -> tuple[Any, Any, bool, bool, dict[str, Any]]:

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from typer.main import get_command
+from typer.testing import CliRunner
 
 import zpala
 from tests.environments.pools import environment_spec
@@ -165,6 +166,18 @@ def test_the_networks_have_the_sizes_that_are_given() -> None:
 def test_the_examples_are_valid_run_files(name: str) -> None:
     config = load_config(ROOT / "examples" / f"{name}.toml", {})
     assert config.preset in preset_names()
+
+
+def test_the_readme_gives_the_equivalent_of_its_run_file() -> None:
+    (command,) = re.findall(r"^zpala launch (--env ALE/Breakout-v5 --total-env-steps .*)$", PAGES["README.md"], re.M)
+    (option,) = re.findall(r"With `(--env-arg [^`]+)`, the command equals", PAGES["README.md"])
+    shown = [
+        CliRunner().invoke(app, ["config", "show", *words])
+        for words in ([*command.split(), *option.split()], [str(ROOT / "examples/breakout.toml")])
+    ]
+    assert [result.exit_code for result in shown] == [0, 0]
+    from_options, from_file = (tomllib.loads(result.stdout) for result in shown)
+    assert from_options == from_file
 
 
 def test_the_extra_ray_has_the_commands_of_its_guide() -> None:

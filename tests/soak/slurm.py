@@ -1,6 +1,6 @@
 """One run of eight nodes on a real Slurm with room for four, which nobody watches while everything goes wrong.
 
-    python -m tests.soak.slurm --picture examples/docs/results/slurm.png
+    python -m tests.soak.slurm --picture slurm.png
     python -m tests.soak.slurm --film beacon     # the falling film instead, from this clone, without the comparison
     python -m tests.soak.slurm --steps           # SAC instead; compares its log with the simulators' own ledger
     python -m tests.soak.slurm --short-jobs      # no faults, but no job of PPO lives long enough for one batch

@@ -21,6 +21,7 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -29,7 +30,6 @@ from numpy.typing import NDArray
 
 from tests.benchmarks.peers.tasks import BEACON_VARIABLE, STEPS_VARIABLE
 from tests.benchmarks.results import ROOT, Result, append_result, markdown_table, read_results, select, source_commit
-from tests.benchmarks.same_run import COLOURS
 from tests.ports import free_ports
 from tests.waiting import wait_until
 
@@ -185,43 +185,14 @@ def measure(trainer: str, simulators: int, folder: Path, options: argparse.Names
 
 def table(results: Sequence[Result]) -> str:
     rows = []
-    for task in ("film", "uneven"):
-        for trainer, name in NAMES.items():
-            for run in select(results, task=task, trainer=trainer):
-                figures = [f"{run[key]:,.0f}" for key in ("machines", "env_steps_per_s", "first_step_s", "memory_mb")]
-                rows.append([f"`{task}`", name, *figures])
-    return markdown_table(["task", "library", "machines", "env_steps/s", "start, s", "memory, MB"], rows)
-
-
-def kills_table(results: Sequence[Result]) -> str:
-    rows = []
-    for run in results:
-        if run["machines"] > 1:
-            phases = (run, run["last_killed"], run["first_killed"])
-            rows.append([NAMES[run["trainer"]], *(f"{phase['env_steps_per_s']:.0f}" for phase in phases)])
-    return markdown_table(["env_steps/s", "all machines", "last machine killed", "first machine killed, too"], rows)
-
-
-def draw_kills(results: Sequence[Result], picture: Path) -> None:
-    """Draws the speed of each trainer with eight machines, before and after the kills."""
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(7.0, 2.9), dpi=110, layout="constrained")
-    axes = figure.subplots()
-    positions = np.arange(3)
-    for trainer, offset, colour in (("zpala", -0.19, COLOURS[0]), ("rllib", 0.19, COLOURS[1])):
-        (run,) = select(results, trainer=trainer, machines=8)
-        speeds = [phase["env_steps_per_s"] for phase in (run, run["last_killed"], run["first_killed"])]
-        bars = axes.bar(positions + offset, speeds, width=0.35, color=colour, label=NAMES[trainer])
-        axes.bar_label(bars, fmt="{:.0f}", padding=2)
-    axes.set_xticks(
-        positions, ["eight machines", "last machine killed", "first machine killed, too\n(Ray's head node)"]
-    )
-    axes.margins(y=0.1)
-    axes.set(ylabel="env_steps/s of PPO")
-    axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(frameon=False, loc="outside right upper")
-    figure.savefig(picture, metadata={"Software": None})
+    for task, trainer in product(("uneven", "film"), NAMES):
+        for run in select(results, task=task, trainer=trainer):
+            phases = (run, run.get("last_killed"), run.get("first_killed"))
+            speeds = [f"{phase['env_steps_per_s']:.0f}" if phase else "" for phase in phases]
+            costs = [f"{run[key]:,.0f}" for key in ("first_step_s", "memory_mb")]
+            rows.append([f"`{task}`", NAMES[trainer], run["machines"], *speeds, *costs, run["commit"]])
+    headings = ["task", "library", "machines", "env_steps/s", "last machine killed", "first one, too"]
+    return markdown_table([*headings, "start, s", "memory, MB", "commit"], rows)
 
 
 def main() -> None:
@@ -239,10 +210,7 @@ def main() -> None:
             result = measure(trainer, simulators, Path(folder), options)
         print(json.dumps(result), flush=True)
         append_result(options.data, result)
-    results = read_results(options.data)
-    print(table(results))
-    if options.task == "uneven":
-        print(f"\n{kills_table(results)}")
+    print(table(read_results(options.data)))
 
 
 if __name__ == "__main__":

@@ -36,6 +36,7 @@ from tests.benchmarks.results import (
     ROOT,
     Result,
     append_result,
+    commits,
     markdown_table,
     median_and_range,
     number,
@@ -255,19 +256,23 @@ def make_run(run: Result) -> Result:
     return play_without_learning(task, run["arm"])
 
 
+def plain_runs(results: Sequence[Result], **fields: object) -> list[Result]:
+    """Returns the runs that have ``fields``, and no further options."""
+    return select(results, **({"simulators": 0, "nodes": 1, "settings": []} | fields))
+
+
 def final_returns(results: Sequence[Result], **fields: object) -> list[float]:
-    """Returns the last returns of the runs that have ``fields``, and no further options."""
-    plain = {"simulators": 0, "nodes": 1, "settings": []}
-    return [run["curve"][-1][1] for run in select(results, **(plain | fields))]
+    return [run["curve"][-1][1] for run in plain_runs(results, **fields)]
 
 
 def table(results: Sequence[Result]) -> str:
     arms = ("random", "controller", "sac-simulator")
-    rows = [
-        [name, f"{task.marks[-1]:,}", *(median_and_range(final_returns(results, task=name, arm=arm)) for arm in arms)]
-        for name, task in TASKS.items()
-    ]
-    return markdown_table(["task", "env_steps", *arms], rows)
+    rows = []
+    for name, task in TASKS.items():
+        returns = [median_and_range(final_returns(results, task=name, arm=arm)) for arm in arms]
+        learned = plain_runs(results, task=name, arm="sac-simulator")
+        rows.append([name, f"{task.marks[-1]:,}", *returns, commits(learned)])
+    return markdown_table(["task", "env_steps", *arms, "commits"], rows)
 
 
 def algorithms_table(results: Sequence[Result]) -> str:

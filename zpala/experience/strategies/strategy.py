@@ -14,7 +14,7 @@ A *round* collects the transitions for one update. The training loop calls a str
 A *slot* is one environment, or one agent of one. A slot's transitions enter a batch in *segments* of a fixed length,
 to avoid a sampling bias. A batch that took all finished transitions would mostly end while an environment is in a
 slow step. The rewards of slow steps would then be missing from the returns of the preceding steps, and the agent
-would misjudge the actions that lead to slow steps (the task ``Roads`` in tests/benchmarks/uneven_simulator.py).
+would misjudge the actions that lead to slow steps.
 """
 
 import math
