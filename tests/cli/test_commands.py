@@ -49,7 +49,7 @@ def test_a_dry_run_prints_the_plan_and_creates_nothing(
     status, out, _ = run("launch", "--env", "ALE/Breakout-v5", "--dry-run")
     assert (status, out.replace("\N{MULTIPLICATION SIGN}", "x")) == (
         0,
-        "plan: 16 nodes x 4 games x 2 threads on 32 cores\n",
+        "plan: 16 nodes x 4 games x 2 threads on 32 cores; preset pala for images\n",
     )
     assert not list(tmp_path.iterdir())
 

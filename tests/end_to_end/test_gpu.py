@@ -151,7 +151,7 @@ class Tank(tank.Tank):
 
 def test_simulators_without_workers_step_in_one_thread(gpu: Gpu, processes: Processes) -> None:
     (processes.folder / "unsafe.py").write_text(NOT_THREAD_SAFE)
-    gpu.train(processes.hosts(1), "--env unsafe.py:Tank --workers 0 --num-envs 4 --total-env-steps 80")
+    gpu.train(processes.hosts(1), "--env unsafe.py:Tank --algorithm a2c --workers 0 --num-envs 4 --total-env-steps 80")
     assert len(set((processes.folder / "threads.txt").read_text().split())) == 1
 
 

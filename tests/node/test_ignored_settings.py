@@ -7,6 +7,7 @@ import pytest
 
 from tests.rl.rollouts import network_of, spec
 from zpala.config.precedence import load_config
+from zpala.config.task_preset import CONTINUOUS_PRESET
 from zpala.config.toml_files import preset_names
 from zpala.gossip.hosts import parse_hosts
 from zpala.node.setup.ignored_settings import advice_on_algorithm, better_option, warn_of_ignored_settings
@@ -94,12 +95,10 @@ def test_with_images_the_critics_of_sac_use_the_hidden_sizes(caplog: pytest.LogC
         ({}, float("inf"), "--algorithm ppo"),
         ({"algorithm.name": "a2c"}, 1.0, None),
         ({"preset": "cartpole"}, 1.0, None),
-        ({"environment.id": "Pendulum-v1"}, 1.0, None),
+        ({"environment.id": "Pendulum-v1", "algorithm.lr": 0.1}, 1.0, f"--preset {CONTINUOUS_PRESET}"),
     ],
 )
-def test_only_the_default_algorithm_on_an_own_environment_gets_advice(
-    settings: dict[str, object], bound: float, option: str | None
-) -> None:
+def test_only_the_default_algorithm_gets_advice(settings: dict[str, object], bound: float, option: str | None) -> None:
     config = load_config(None, {"environment.id": "examples.custom_env:make", **settings})
     lines = advice_on_algorithm(config, better_option(config, replace(spec((3,)), actions=Box((-bound,), (bound,)))))
     assert [line.partition("add ")[2] for line in lines] == ([option] if option else [])

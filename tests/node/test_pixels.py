@@ -21,6 +21,7 @@ from zpala.rl.rollout import Rollout
 SCREEN = spaces.Box(0, 255, (40, 50, 3), np.uint8)
 VECTOR = spaces.Box(-1.0, 1.0, (2,))
 DEPTH = spaces.Box(0.0, np.inf, (48, 64))
+TABLE = spaces.Box(-np.inf, np.inf, (48, 64))
 CHOICE = spaces.Discrete(3)
 CAMERAS = spaces.Dict(left=SCREEN, right=SCREEN)
 OWN_NETWORK = """
@@ -42,8 +43,9 @@ class Mine(torch.nn.Module):
         (CAMERAS, CHOICE),
         (spaces.Box(0.0, 1.0, (40, 40, 3, 2)), CHOICE),
         (spaces.Box(0, 255, (10, 12), np.uint8), CHOICE),
+        (DEPTH, CHOICE),
     ],
-    ids=["continuous actions", "screen and vector", "two cameras", "stacked floats", "small and grey"],
+    ids=["continuous actions", "screen and vector", "two cameras", "stacked floats", "small and grey", "depth"],
 )
 def test_pala_updates_its_convolutions(observation: spaces.Space[Any], action: spaces.Space[Any]) -> None:
     config = load_config(None, {"preset": "pala", "environment.id": "CarRacing-v3"})
@@ -77,7 +79,7 @@ def test_the_users_own_settings_are_refused_if_they_cannot_apply() -> None:
     with pytest.raises(ConfigError, match="nature_cnn needs images"):
         check_parts(load_config(None, {"network.name": "nature_cnn"}), spec_of("game", VECTOR, CHOICE))
     with pytest.raises(ConfigError, match="ReshapeObservation"):
-        check_parts(load_config(None, {"network.name": "nature_cnn"}), spec_of("game", DEPTH, CHOICE))
+        check_parts(load_config(None, {"network.name": "nature_cnn"}), spec_of("game", TABLE, CHOICE))
     with pytest.raises(ConfigError, match="normalize_observations"):
         check_parts(load_config(None, {"network.normalize_observations": True}), spec_of("game", CAMERAS, CHOICE))
 
@@ -96,8 +98,9 @@ def test_only_the_users_normalisation_is_refused_for_an_own_network_with_parts(t
     [
         (SCREEN, "mlp", "network.name is mlp"),
         (spaces.Box(0, 255, (7, 7, 3), np.uint8), "auto", "8 x 8"),
-        (spaces.Dict(depth=spaces.Box(0.0, np.inf, (40, 40)), screen=SCREEN), "auto", "'depth'"),
-        (DEPTH, "auto", '--wrapper "ReshapeObservation((1, 48, 64))"'),
+        (spaces.Dict(depth=TABLE, screen=SCREEN), "auto", "'depth'"),
+        (DEPTH, "auto", None),
+        (TABLE, "auto", '--wrapper "ReshapeObservation((1, 48, 64))"'),
         (SCREEN, "auto", None),
         (spaces.Box(-1.0, 1.0, (4, 17)), "auto", None),
     ],

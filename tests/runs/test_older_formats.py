@@ -191,6 +191,21 @@ def test_format_5_had_the_growing_batch_only_with_soap_on_slow_environments(
 
 
 @format_5
+@pytest.mark.parametrize(
+    ("observation", "is_table"),
+    [
+        ("Box[48, 64] from 0 to inf", True),
+        ("Box[48, 64] from 0.1 to 3.402823e+38", True),
+        ("Box[48, 64] from 0 to 10", False),
+        ("Box[1, 48, 64] from 0 to inf", False),
+    ],
+)
+def test_a_depth_image_stays_a_table_in_an_earlier_run(project, observation, is_table):
+    run = stored_manifest("pala").model_copy(update={"spaces": {"observation space": observation}})
+    assert upgraded_settings(run.settings, run, 6).get("environment.depth_images", True) is not is_table
+
+
+@format_5
 def test_an_evaluation_that_format_5_has_retracted_is_not_the_best(project: dict[str, Any]) -> None:
     node = Path("runs/sac/nodes/n0")
     assert best_checkpoint([node]) == node / "checkpoints/best"

@@ -1,5 +1,6 @@
 """The commands that prepare a run: ``bench``, ``env`` and ``config``."""
 
+import logging
 from typing import Annotated
 
 import typer
@@ -7,10 +8,13 @@ import typer
 from zpala.cli.generated_options import with_settings
 from zpala.cli.parameters import Json, RunFile
 from zpala.config.precedence import load_config
+from zpala.config.task_preset import is_preset_open, preset_for, with_task_preset
 from zpala.config.toml_files import preset_names
-from zpala.errors import ExitCode
+from zpala.errors import ConfigError, EnvironmentFailed, ExitCode
 from zpala.settings_base import as_integer
 from zpala.system.stdio import print_result
+
+_log = logging.getLogger(__name__)
 
 
 @with_settings()
@@ -70,9 +74,20 @@ def config_show(run_file: RunFile = None, *, overrides: dict[str, object]) -> No
     """Print the settings of a run as a run file.
 
     An option wins over the run file, which wins over the preset. The output has all settings of the
-    algorithm, but leaves out most other settings that have their defaults.
+    algorithm, but leaves out most other settings that have their defaults. If the task
+    chooses the preset, the environment is started once.
     """
-    print_result(load_config(run_file, overrides).to_toml(everything=False).rstrip())
+    config = load_config(run_file, overrides)
+    if is_preset_open(config) and "id" in config.environment.model_fields_set:
+        from zpala.environments.stepping.preflight import find_format
+
+        try:
+            spec = find_format(config.environment).spec
+        except (ConfigError, EnvironmentFailed) as error:  # It may run only on other machines.
+            _log.warning("these settings lack any preset that the task would choose: %s", error)
+        else:
+            config = with_task_preset(config, preset_for(config, spec))
+    print_result(config.to_toml(everything=False).rstrip())
 
 
 def presets() -> None:

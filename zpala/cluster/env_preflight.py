@@ -14,8 +14,9 @@ from pydantic import BaseModel, ValidationError
 
 from zpala.cluster.plan import LaunchPlan
 from zpala.cluster.slurm.script import fixed_variables, preparation_lines, python_command, shell_line
-from zpala.config.precedence import load_config
+from zpala.config.precedence import IMAGE_PRESET, load_config
 from zpala.config.sections import Config
+from zpala.config.task_preset import CONTINUOUS_PRESET, is_preset_open, preset_for, with_task_preset
 from zpala.config.toml_files import toml_source
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
@@ -47,7 +48,8 @@ class PreflightRequest(BaseModel):
 class EnvPreflightReport(BaseModel):
     """The result of a preflight check, or its error.
 
-    The ``manifest`` includes the environment's observation and action spaces. ``facts`` are lines to show to the user.
+    The ``manifest`` includes the environment's spaces, and the preset that they choose. ``facts`` are lines to show to
+    the user.
     """
 
     manifest: Manifest
@@ -87,6 +89,7 @@ def preflight_here(
             error.args = (f"{error}\nThe preflight check ran on this machine. {NO_PREFLIGHT}",)
         raise
     spec = preflight.spec
+    config = with_task_preset(config, preset_for(config, spec))
     # With more threads, a worker that is forked later would wait forever for its parent's OpenMP threads.
     with torch_threads(1):
         network = check_parts(config, spec)
@@ -121,12 +124,21 @@ def preflight_here(
     return preflight, EnvPreflightReport(manifest=manifest, facts=facts, option=better_option(config, spec))
 
 
+def skipped_preflight(config: Config) -> EnvPreflightReport:
+    """Returns the report for ``--no-preflight``, which has no spaces."""
+    advice = (
+        f"with --no-preflight, the task chooses no preset. For images, add --preset {IMAGE_PRESET}, "
+        f"and for continuous actions --preset {CONTINUOUS_PRESET}"
+    )
+    return EnvPreflightReport(manifest=make_manifest(config, None), facts=[advice] if is_preset_open(config) else [])
+
+
 def preflight_as_job(config: Config, resume: ResumeMode, plan: LaunchPlan) -> EnvPreflightReport:
     """Runs ``preflight_here`` in a subprocess with the ``--export``, ``--setup`` and ``--python`` of ``plan``."""
     python = [*python_command(plan.python or sys.executable), "-P", "-m", "zpala.cluster.env_preflight"]
     lines = [*preparation_lines(plan.variables, plan.setup), f"exec {shlex.join(python)}"]
     request = PreflightRequest(
-        config=config.to_toml(),
+        config=config.given_toml() if is_preset_open(config) else config.to_toml(),
         manifest=make_manifest(config, None),
         resume=resume,
         version=exact_version(),

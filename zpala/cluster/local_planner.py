@@ -36,7 +36,7 @@ class LocalPlanner:
         allowed = self.default_nodes()
         advice = f"To use more, give -n {allowed} (in Python, nodes={allowed})" if allowed > nodes else ""
         idle = describe_idle_cores(plan, default, self._machine, self.workload, advice)
-        return [describe_plan(plan, self._machine, self.workload.spec), *idle]
+        return [describe_plan(plan, self._machine, self.workload), *idle]
 
 
 def nodes_on_ray(config: Config, preflight: PreflightResult | None, cpus: int, gpus: float) -> int:

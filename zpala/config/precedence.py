@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
+IMAGE_PRESET = "pala"
 _DEFAULT_ALGORITHM = "a2c"
 # A preset or run file tunes these settings for its algorithm. If the run uses another algorithm,
 # they are dropped, like the whole section [algorithm].
@@ -47,18 +48,26 @@ _ATARI_ONLY = ("environment.life_loss", "algorithm.clip_rewards", "algorithm.ent
 
 
 def load_config(
-    run_file: Path | SettingsSource | None, overrides: Mapping[str, object], *, is_stored: bool = False
+    run_file: Path | SettingsSource | None,
+    overrides: Mapping[str, object],
+    *,
+    is_stored: bool = False,
+    task_preset: str | None = None,
 ) -> Config:
     """Merges the settings from all sources into one validated ``Config``, or raises ConfigError.
 
     ``overrides`` contains the settings of the command line, by dotted name such as "run.seed". If ``run_file``
     ``is_stored`` in a run, it is complete, so a setting that its preset has gained since then keeps its default.
+    ``task_preset`` applies if the sources name no preset; see ``task_preset.py``.
     """
     sources = [command_line_source(overrides)]
     if run_file is not None:
         sources.append(run_file if isinstance(run_file, SettingsSource) else file_source(run_file))
     if _is_plain_atari(sources):
-        sources.append(SettingsSource("the default for Atari games", {"preset": "pala"}, {}))
+        task_preset = IMAGE_PRESET
+    is_chosen_by_task = task_preset is not None and not any("preset" in source.values for source in sources)
+    if is_chosen_by_task:
+        sources.append(SettingsSource("the default for this kind of task", {"preset": task_preset}, {}))
     if with_preset := [source for source in sources if source.values.get("preset") is not None]:
         sources.append(preset_source(with_preset[0].values["preset"], with_preset[0]))
     name, algorithm = _choose_algorithm(sources)
@@ -66,6 +75,8 @@ def load_config(
     sources = _without_values_for_others(sources, label, algorithm)
     if with_preset:
         sources[-1] = _adapt_atari_preset(sources, algorithm)
+    if is_chosen_by_task:
+        sources[-1] = _adapt_task_preset(sources, name, algorithm)
     if with_preset and any("environment.num_envs" in source.values for source in sources[:-1]):
         # The plan must not add games to the user's number.
         values = {key: 0 if key == "node.games_per_core" else value for key, value in sources[-1].values.items()}
@@ -124,11 +135,20 @@ def _as_list(value: object) -> object:
     return [_as_list(entry) for entry in value] if isinstance(value, tuple | list) else value
 
 
+def extends_a2c(name: str) -> bool:
+    """Returns whether the algorithm ``name`` is the user's subclass of A2C."""
+    from zpala.rl.algorithm_lookup import ALGORITHMS, find_algorithm
+
+    return name not in ALGORITHMS and issubclass(find_algorithm(name), ALGORITHMS[_DEFAULT_ALGORITHM])
+
+
 def _is_plain_atari(sources: Sequence[SettingsSource]) -> bool:
-    """Returns whether the ``sources`` select an Atari game, but no preset, algorithm or network."""
+    """Returns whether the ``sources`` select an Atari game, and leave the preset to it."""
     values: dict[str, Any] = dict(ChainMap(*(dict(source.values) for source in sources)))
     env_id = values.get("environment.id")
-    if values.keys() & {"preset", "algorithm.name", "network.name"} or not isinstance(env_id, str):
+    if values.keys() & {"preset", "network.name"} or not isinstance(env_id, str):
+        return False
+    if "algorithm.name" in values and not extends_a2c(_choose_algorithm(sources)[0]):
         return False
     from zpala.environments.name_resolution import is_atari_or_variant
 
@@ -156,6 +176,28 @@ def _adapt_atari_preset(sources: Sequence[SettingsSource], algorithm: type[Algor
     if preset.values.get("algorithm.clip_rewards") and can_scale and not is_clipping_given:
         values["algorithm.scale_rewards"] = True
     return replace(preset, values=values)
+
+
+def _adapt_task_preset(sources: Sequence[SettingsSource], name: str, algorithm: type[Algorithm]) -> SettingsSource:
+    """Returns the preset (the last of the ``sources``) without the values that the user must ask for by its name.
+
+    Its budget suits only the task that it was written for. Its wrapper, NormalizeReward, can't wrap every kind of
+    environment, so the algorithm scales the rewards instead. The defaults that a subclass of A2C has changed stay.
+    """
+    from zpala.environments.name_resolution import is_atari_or_variant
+    from zpala.rl.algorithms.a2c import A2CSettings
+
+    values = dict(sources[-1].values)
+    if values.pop("environment.wrappers", None):
+        values["algorithm.scale_rewards"] = True
+    chosen = ChainMap(*(dict(source.values) for source in sources))
+    if not is_atari_or_variant(str(chosen["environment.id"])):
+        values.pop("run.total_env_steps", None)
+    if extends_a2c(name):
+        inherited = field_defaults(A2CSettings)
+        changed = [key for key, value in field_defaults(algorithm.Settings).items() if value != inherited.get(key)]
+        values = {key: value for key, value in values.items() if key not in (*changed, *algorithm.DEFAULTS)}
+    return replace(sources[-1], values=values)
 
 
 def _choose_algorithm(sources: Sequence[SettingsSource]) -> tuple[str, type[Algorithm]]:

@@ -18,7 +18,7 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
 
 from zpala.config.score_metrics import RETURN, MetricTarget, ScoreMetric, parse_bound, parse_measure, parse_target
-from zpala.config.toml_files import toml_document, toml_source
+from zpala.config.toml_files import toml_document, toml_source, toml_tables
 from zpala.environments.settings import EnvironmentConfig
 from zpala.gossip.hosts import NODE_ENVS_MAX
 from zpala.gossip.messages import METRICS_MAX
@@ -311,7 +311,9 @@ class Config(Section):
     """All settings of one node of one run."""
 
     preset: str | None = Field(
-        None, description="Name of a preset, which has tuned settings for one task. zpala config presets lists them."
+        None,
+        description="Name of a preset, which has tuned settings for one task. zpala config presets lists them. "
+        "By default, images and continuous actions choose one.",
     )
     run: RunConfig = RunConfig()
     environment: EnvironmentConfig = EnvironmentConfig()
@@ -383,6 +385,14 @@ class Config(Section):
         names = [name for name, _ in fields(type(self.algorithm))]
         written = toml_source(self.to_toml(), "").values
         return {**dict.fromkeys(names), "environment.num_envs": self.environment.num_envs, **written}
+
+    def given_toml(self) -> str:
+        """Returns a run file without the settings that were left at their defaults."""
+        tables = toml_tables(self.to_toml())
+        for name in tables.keys() & SECTIONS:
+            given = getattr(self, name).model_fields_set
+            tables[name] = {field: value for field, value in tables[name].items() if field in given}
+        return toml_document(tables)
 
     def to_toml(self, *, everything: bool = True) -> str:
         """Returns the text of a TOML file from which this configuration can be loaded again.

@@ -17,9 +17,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from zpala.config.sections import Config, RunConfig
+from zpala.config.task_preset import with_task_preset
 from zpala.errors import Error, ExitCode
 from zpala.gossip.hosts import parse_hosts
 from zpala.runs.directory import process_facts
+from zpala.runs.manifest import manifest_of_run
 from zpala.system.cgroups import available_cores, cpu_name
 from zpala.system.memory import used_bytes
 from zpala.system.stdio import print_result
@@ -67,8 +69,10 @@ def bench(config: Config, *, as_json: bool = False) -> int:
     def watch(totals: BenchmarkTotals) -> None:
         stopwatch.record(totals)
         if stopwatch.speed is not None:
+            manifest = manifest_of_run(run)
+            measured = with_task_preset(config, manifest.task_preset if manifest else None)
             # Print the report now, because a node exits its process if an environment doesn't close in time.
-            print_result(report(config.with_num_envs(totals.num_envs), stopwatch.speed, facts, as_json=as_json))
+            print_result(report(measured.with_num_envs(totals.num_envs), stopwatch.speed, facts, as_json=as_json))
             raise StopTraining
 
     with (
@@ -78,7 +82,8 @@ def bench(config: Config, *, as_json: bool = False) -> int:
     ):
         hosts_text = f"n0 127.0.0.1:{port}\n"
         peers = InitialPeers(parse_hosts(hosts_text, "hosts.txt"), hosts_text, Path("hosts.txt"))
-        status = run_node(endless(config, Path(folder, "run")), peers, watch=watch)
+        run = Path(folder, "run")
+        status = run_node(endless(config, run), peers, watch=watch)
     if status == ExitCode.FINISHED and stopwatch.speed is None:
         raise Error("a callback has stopped the measurement. Add --set 'run.callbacks=[]'.")
     return status

@@ -19,6 +19,7 @@ from gymnasium.utils.env_checker import check_env
 from numpy.typing import NDArray
 
 from zpala.config.sections import Config
+from zpala.config.task_preset import preset_for
 from zpala.diagnostics.environment_report import EnvironmentCheckReport
 from zpala.environments.adapters.base import MASK_METHOD, EnvAdapter, SingleEnvAdapter, mask_of
 from zpala.environments.adapters.create import has_step_limit, is_vector
@@ -245,6 +246,7 @@ class _Check:
         report.action = spec.actions.describe()
         report.agents = spec.agents
         config = Config(environment=self._settings)
+        report.preset = preset_for(config, spec)
         check_parts(config, spec)
         report.warnings += describe_flattened_images(config, spec)
         if spec.masked is None and not isinstance(spec.actions, Box):

@@ -12,6 +12,7 @@ class EnvironmentCheckReport:
     wrappers: tuple[str, ...] = ()
     observation: str | None = None
     action: str | None = None
+    preset: str | None = None  # the one that the spaces choose
     num_envs: int = 1
     agents: int = 1  # in each environment
     workers: str | None = None  # the number that "auto" chose, with the reason
@@ -53,6 +54,7 @@ class EnvironmentCheckReport:
             ("agents", agents),
             ("observation", self.observation),
             ("action", self.action),
+            ("preset", self.preset and f"{self.preset}, by default"),
             ("speed", speed),
             ("reward", rewards),
             ("episodes", episodes),

@@ -58,6 +58,11 @@ class EnvironmentConfig(Section):
         description="Give the agent moving averages of its past actions, for simulators in which "
         "actions take effect only after several steps. The trained policy computes them itself.",
     )
+    depth_images: bool = Field(
+        True,
+        description="Read a Box of floats with two axes and only a lower bound as a depth image. "
+        "false: read it as a table of numbers.",
+    )
     num_envs: int = Field(
         16,
         ge=1,

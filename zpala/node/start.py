@@ -39,7 +39,9 @@ def settings_of_node(
     if peers is not None and rendezvous is None:
         with suppress(ConfigError):  # ``start_node`` reports it.
             command = replace(command, origin=read_hosts(peers)[1][0].name)
-    return with_earlier_defaults(config, command, rendezvous)
+    config = with_earlier_defaults(config, command, rendezvous)
+    # The directory of slurm: is named after the command's settings, which must not include those of its run.
+    return config if rendezvous is None else config.with_run(directory=rendezvous)
 
 
 def start_node(

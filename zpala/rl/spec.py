@@ -55,6 +55,7 @@ class EnvironmentSpec:
     agents: int = 1  # the number of possible agents in one environment; each agent has its own slot
     parallel: bool = False  # whether it is a ``pettingzoo.ParallelEnv``, perhaps with one agent
     action_memory: bool = False  # whether the last of the ``parts`` has averages of the past actions
+    depth_images: bool = True  # the setting ``environment.depth_images``
 
     def num_slots(self, num_envs: int) -> int:
         """Returns the number of slots (rollout columns) for ``num_envs`` environments: one for each agent in each."""

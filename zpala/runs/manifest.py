@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import BaseModel
 
 from zpala.config.precedence import chosen_settings, field_defaults, names_that_differ
+from zpala.config.task_preset import preset_for
 from zpala.config.toml_files import toml_document, toml_tables
 from zpala.environments.settings import SimulatorProfile
 from zpala.errors import ConfigError, RunDirectoryError
@@ -59,7 +60,8 @@ _SAMPLING = "run.eval_stochastic"
 _CONTROLLER = ("controller", "compare_only", "max_correction")
 # These settings of the environment don't affect the result of an action, so earlier transitions stay valid.
 _STEPPING_SETTINGS = tuple(
-    f"environment.{name}" for name in ("num_envs", "workers", "cores", "timeout_s", "action_memory", *_CONTROLLER)
+    f"environment.{name}"
+    for name in ("num_envs", "workers", "cores", "timeout_s", "action_memory", "depth_images", *_CONTROLLER)
 )
 
 # The first ``task_checksum`` had these settings. It has a later one only if that differs from its default.
@@ -106,6 +108,7 @@ class Manifest(BaseModel, frozen=True):
     # them out continues the run, also after zpala has changed them.
     chosen: list[str] = []
     samples_by_default: bool = False  # the meaning of ``run.eval_stochastic = "auto"``, chosen when the run began
+    task_preset: str | None = None  # the preset that suited the spaces when the run began; it may have used another
     workers: int = 0  # the number of worker processes that the preflight check has chosen or found in the settings
     simulator: SimulatorProfile = SimulatorProfile()  # A resumed run is planned with the same measurements.
     spaces: dict[str, str]  # see ``EnvironmentSpec.spaces``
@@ -140,6 +143,7 @@ class Manifest(BaseModel, frozen=True):
                 "first_format": earlier.first_format,
                 "chosen": sorted({*earlier.chosen, *changed}),
                 "samples_by_default": earlier.samples_by_default,
+                "task_preset": earlier.task_preset,
             }
         )
 
@@ -222,6 +226,7 @@ def make_manifest(config: Config, spec: EnvironmentSpec | None) -> Manifest:
         settings={name: _at_origin(value) for name, value in config.values().items()} | {"node.key": None},
         chosen=sorted(name for name in chosen_settings(config) if affects_learning(name)),
         samples_by_default=spec is not None and _plays_better_by_sampling(config, spec),
+        task_preset=None if spec is None else preset_for(config, spec),
         workers=config.environment.worker_count,
         spaces={name: shortened(space) for name, space in (spec.spaces if spec else {}).items()},
         versions=installed_versions(names) | package_versions(),

@@ -183,7 +183,9 @@ def describe_simulator(settings: EnvironmentConfig, simulator: EnvAdapter) -> St
         # The innermost environment may have no observation space, if a wrapper defines it.
         unwrapped = getattr(simulator.env.unwrapped, "observation_space", None)
     spec = replace(
-        spec_of(settings.id, observation, action, action_memory=settings.action_memory),
+        spec_of(
+            settings.id, observation, action, action_memory=settings.action_memory, depth_images=settings.depth_images
+        ),
         protocol=_protocol(settings),
         spaces=describe_spaces(observation, action, unwrapped),
         agents=len(simulator.agents) or 1,

@@ -18,8 +18,8 @@ Images are stored as [channels, height, width]. A Box counts as an image in two 
 * It has three or more axes, and two of them, height and width, are at least ``IMAGE_MIN`` long. All
   other axes, such as colours and stacked frames, are merged into the channels. If several pairs of
   axes are long enough, neighbouring axes are preferred, then equal lengths, then the larger area.
-* It has two axes, and all its numbers have the same finite bounds: a grey image. With other bounds,
-  it may be a stack of values from different sensors.
+* It has two axes, and all its numbers have the same finite bounds: a grey image. Floats may lack
+  the upper bound: a depth image. With other bounds, it may be a stack of values from different sensors.
 
 The offsets of parts and the length of a row are multiples of 16 bytes, so that every part can be
 viewed as float32.
@@ -50,11 +50,12 @@ class ObservationEncoder:
     """Converts each observation of a Gymnasium space to one array of ``shape`` and ``dtype``.
 
     ``memory_size`` reserves room at the array's end for that many moving averages of past actions, which ``pack``
-    leaves unchanged. The constructor raises ValueError if a subspace can't be encoded.
+    leaves unchanged. ``depth_images`` is the setting of that name. The constructor raises ValueError if a subspace
+    can't be encoded.
     """
 
-    def __init__(self, space: spaces.Space[Any], memory_size: int = 0) -> None:
-        self.leaves = [_leaf_for(path, leaf) for path, leaf in leaves(space)]
+    def __init__(self, space: spaces.Space[Any], memory_size: int = 0, depth_images: bool = True) -> None:
+        self.leaves = [_leaf_for(path, leaf, depth_images) for path, leaf in leaves(space)]
         if not self.leaves:
             raise ValueError(f"the observation space {space} is empty")
         first = self.leaves[0]
@@ -186,14 +187,14 @@ class LeafEncoder(ABC):
 class BoxEncoder(LeafEncoder):
     """Converts an array of a Box or MultiBinary space."""
 
-    def __init__(self, path: Keys, space: spaces.Box | spaces.MultiBinary) -> None:
+    def __init__(self, path: Keys, space: spaces.Box | spaces.MultiBinary, depth_images: bool = True) -> None:
         super().__init__(path, tuple(space.shape), np.dtype(space.dtype))
         if isinstance(space, spaces.Box):
             low, high = space.low, space.high
         else:
             low, high = np.zeros(self.space_shape), np.ones(self.space_shape)
         is_bytes = self.space_dtype == np.uint8 and bool((low == 0).all() and (high == 255).all())
-        self.order = _image_order(self.space_shape, low, high)
+        self.order = _image_order(self.space_shape, low, high, depth_images and self.space_dtype.kind == "f")
         self.shape = self.space_shape or (1,)
         if self.order is not None:
             ordered = [self.space_shape[axis] for axis in self.order]
@@ -281,7 +282,7 @@ def _label(path: Keys) -> str:
     return f"the observation {'.'.join(map(str, path))!r}" if path else "the observation"
 
 
-def _leaf_for(path: Keys, space: spaces.Space[Any]) -> LeafEncoder:
+def _leaf_for(path: Keys, space: spaces.Space[Any], depth_images: bool) -> LeafEncoder:
     label = _label(path)
     if isinstance(space, spaces.Discrete | spaces.MultiDiscrete):
         if sum(sizes(space)) > ONE_HOT_MAX:
@@ -291,15 +292,17 @@ def _leaf_for(path: Keys, space: spaces.Space[Any]) -> LeafEncoder:
         raise ValueError(f"{label} is of the type {type(space).__name__}")
     if 0 in space.shape:
         raise ValueError(f"{label} has the shape {space.shape}, so it contains no numbers")
-    return BoxEncoder(path, space)
+    return BoxEncoder(path, space, depth_images)
 
 
-def _image_order(shape: tuple[int, ...], low: NDArray[Any], high: NDArray[Any]) -> tuple[int, ...] | None:
+def _image_order(
+    shape: tuple[int, ...], low: NDArray[Any], high: NDArray[Any], may_be_depth: bool
+) -> tuple[int, ...] | None:
     """Returns the axes of an image with its channels first, or None if the Box is no image."""
     if len(shape) == 2:
         same_bounds = (low == low[0, 0]).all() and (high == high[0, 0]).all()
-        same_bounds &= max(abs(float(low[0, 0])), abs(float(high[0, 0]))) < NO_BOUND
-        return (0, 1) if min(shape) >= IMAGE_MIN and same_bounds else None
+        is_bounded = abs(float(low[0, 0])) < NO_BOUND and (may_be_depth or abs(float(high[0, 0])) < NO_BOUND)
+        return (0, 1) if min(shape) >= IMAGE_MIN and same_bounds and is_bounded else None
 
     def preference(pair: tuple[int, int]) -> tuple[int, ...]:
         first, second = pair

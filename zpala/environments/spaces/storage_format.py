@@ -41,7 +41,7 @@ class StorageFormat:
         self.action_space = action_space
         self.agents = agents
         self.memory = PastActionAverages(action_space) if spec.action_memory else None
-        self.encoder = ObservationEncoder(observation_space, self.memory.size if self.memory else 0)
+        self.encoder = ObservationEncoder(observation_space, self.memory.size if self.memory else 0, spec.depth_images)
         self.for_simulator = for_simulator(action_space)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -117,12 +117,18 @@ class StorageFormat:
 
 
 def spec_of(
-    env_id: str, observation: spaces.Space[Any], action: spaces.Space[Any], *, action_memory: bool = False
+    env_id: str,
+    observation: spaces.Space[Any],
+    action: spaces.Space[Any],
+    *,
+    action_memory: bool = False,
+    depth_images: bool = True,
 ) -> EnvironmentSpec:
     """Describes Gymnasium's spaces as tensors. Raises UnsupportedEnvironment with advice."""
     actions = action_space(action)
     try:
-        encoder = ObservationEncoder(observation, PastActionAverages(action).size if action_memory and actions else 0)
+        memory_size = PastActionAverages(action).size if action_memory and actions else 0
+        encoder = ObservationEncoder(observation, memory_size, depth_images)
     except ValueError as error:
         options = " or ".join(f'--wrapper "{name}"' for name in _helpful_wrappers(observation))
         advice = "Write a gymnasium.ObservationWrapper and name it: --wrapper path/to/file.py:Class"
@@ -148,6 +154,7 @@ def spec_of(
         parts=encoder.parts,
         divisor=encoder.divisor,
         action_memory=action_memory,
+        depth_images=depth_images,
     )
 
 

@@ -2,6 +2,7 @@
 
 The command leaves most settings to the preset and the defaults. If they have changed, it takes the run's values
 instead. It doesn't if the user has chosen such a value, because then the run belongs to another command.
+A command that leaves the preset to the task also takes the run's preset, or its lack of one.
 """
 
 import logging
@@ -11,9 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from zpala.config.cli_options import table_of
-from zpala.config.precedence import field_defaults, load_config, names_that_differ
+from zpala.config.precedence import extends_a2c, field_defaults, load_config, names_that_differ
 from zpala.config.sections import Config
-from zpala.config.toml_files import file_source
+from zpala.config.task_preset import is_preset_open
+from zpala.config.toml_files import file_source, preset_names
 from zpala.errors import Error, RunDirectoryError
 from zpala.node.setup.run_choice import has_finished, is_running, numbered_runs_of
 from zpala.runs.code_trust import may_run_code
@@ -37,6 +39,10 @@ class Command:
     seeds: Sequence[int] = ()
     may_resume: bool = True
 
+    def given_names(self) -> set[str]:
+        names = [*self.overrides, *(file_source(self.run_file).values if self.run_file else ())]
+        return {table_of(name) or name for name in names}
+
 
 def with_earlier_defaults(config: Config, command: Command, rendezvous: Path | None = None) -> Config:
     """Returns the settings ``config`` of ``command``, with the defaults of the run that it continues, if any.
@@ -45,27 +51,56 @@ def with_earlier_defaults(config: Config, command: Command, rendezvous: Path | N
     of ``--peers dir:``.
     """
     for run, manifest, is_named in _candidates(config, command, rendezvous) if command.may_resume else ():
-        kept = _changed_defaults(config, command, manifest)
-        if is_named or _is_same_run(config, kept, manifest):
+        if not is_named and is_preset_open(config) and manifest.settings.get("preset") != manifest.task_preset:
+            continue  # Its command has named or declined a preset.
+        begun = _with_preset_of(manifest, config, command)
+        kept = _changed_defaults(begun, command, manifest)
+        if is_named or _is_same_run(begun, kept, manifest):
             # Otherwise a command that can't continue the run after all would start a new one with its defaults.
             directory = {} if is_named or command.seeds else {"run.directory": str(run)}
-            return _keeping(config, command, run, kept, directory)
+            return _keeping(begun, command, run, kept, directory)
     source = config.run.init_from
-    if config.run.init_state and source is not None:
+    if source is not None and (config.run.init_state or _leaves_preset(config, command)):
         with suppress(Error):  # The node reports it.
             manifest = manifest_of(*load_agents([source])[0])
-            return _keeping(config, command, source, _changed_defaults(config, command, manifest), {})
+            config = _with_preset_of(manifest, config, command)  # The weights need the network of their run.
+            if config.run.init_state:
+                return _keeping(config, command, source, _changed_defaults(config, command, manifest), {})
     return config
+
+
+def _leaves_preset(config: Config, command: Command) -> bool:
+    """Returns whether an earlier run of ``command`` may have another preset than ``config``."""
+    # On Atari, ``config`` has its preset already. A subclass of A2C got none before format 7.
+    is_atari_subclass = config.preset is not None and extends_a2c(config.algorithm.name)
+    return is_preset_open(config) or (is_atari_subclass and "preset" not in command.given_names())
+
+
+def _with_preset_of(run: Manifest, config: Config, command: Command) -> Config:
+    """Returns the settings of ``command`` with the preset that the task of ``run`` chose, or with none as that run."""
+    preset = run.settings.get("preset")
+    is_chosen_by_task = preset == run.task_preset and preset in preset_names()
+    if _leaves_preset(config, command) and (preset is None or is_chosen_by_task):
+        return _reloaded(command, preset, {})
+    return config
+
+
+def _reloaded(command: Command, preset: str | None, values: Mapping[str, object]) -> Config:
+    """Returns the settings of ``command`` with further ``values``. If it names no preset, it gets ``preset``."""
+    declined = {"preset": None} if preset is None else {}
+    return load_config(command.run_file, {**command.overrides, **declined, **values}, task_preset=preset)
 
 
 def _candidates(config: Config, command: Command, rendezvous: Path | None) -> Iterator[tuple[Path, Manifest, bool]]:
     """Yields the runs that ``command`` may continue, each with its manifest and whether the user has named it."""
+    presets = [None, *preset_names()] if _leaves_preset(config, command) else [config.preset]
     for seed in command.seeds or [config.run.seed]:
         named = rendezvous or config.run.directory
         if named is not None:
             runs = [named / f"seed-{seed}" if command.seeds else named]
         else:
-            numbered = numbered_runs_of(config.with_run(seed=seed), command.origin)
+            variants = [config.with_run(seed=seed).model_copy(update={"preset": preset}) for preset in presets]
+            numbered = [run for variant in variants for run in numbered_runs_of(variant, command.origin)]
             runs = [run for run in numbered if _is_waiting_for(command, run)]
         for run in runs:
             with suppress(RunDirectoryError):  # ``choose_run`` reports it.
@@ -84,11 +119,9 @@ def _is_waiting_for(command: Command, run: Path) -> bool:
 
 def _changed_defaults(config: Config, command: Command, run: Manifest) -> dict[str, object]:
     """Returns the values that ``command`` meant when ``run`` began, for the settings that have others in ``config``."""
-    names = [*command.overrides, *(file_source(command.run_file).values if command.run_file else ())]
-    given = {table_of(name) or name for name in names}
     now = config.values()
     stored = field_defaults(type(config.algorithm)) | run.settings  # The run may be older than a setting.
-    left_out = (now.keys() & stored.keys()) - given - set(run.chosen)
+    left_out = (now.keys() & stored.keys()) - command.given_names() - set(run.chosen)
     meant = upgraded_settings(now | {name: stored[name] for name in left_out}, run, run.first_format)
     # A run in ./runs may be a stranger's, so it must not add code to the command.
     return {
@@ -115,6 +148,4 @@ def _keeping(
     now = config.values()
     values = ", ".join(f"{name} = {value!r} (now {now[name]!r})" for name, value in kept.items())
     _log.warning("%s began with other defaults, which this command keeps: %s", run, values)
-    # An Atari game would lose its default preset if the command seemed to name a network.
-    preset = {} if config.preset is None else {"preset": config.preset}
-    return load_config(command.run_file, {**command.overrides, **preset, **kept, **directory})
+    return _reloaded(command, config.preset, {**kept, **directory})

@@ -11,6 +11,7 @@ from operator import attrgetter
 
 from zpala.config.sections import Config, fields
 from zpala.config.settings_source import SettingsSource
+from zpala.config.task_preset import CONTINUOUS_PRESET, preset_for
 from zpala.config.toml_files import preset_source
 from zpala.environments.adapters.create import takes_num_envs
 from zpala.environments.stepping.preflight import is_shipped
@@ -26,6 +27,8 @@ from zpala.rl.models.settings import NETWORK_NAMES
 from zpala.rl.models.trunks import IMAGE_TRUNKS, MLP
 from zpala.rl.observation_layout import IMAGE_MIN, is_image
 from zpala.rl.spec import EnvironmentSpec
+
+_FOR_SIMULATORS = "--preset sac-simulator"
 
 _log = logging.getLogger(__name__)
 
@@ -71,7 +74,7 @@ def describe_flattened_images(config: Config, spec: EnvironmentSpec) -> list[str
             reason = "network.name is mlp. For convolutions, add --network auto"
         elif len(shape) > 2:
             reason = f"an image needs at least {IMAGE_MIN} x {IMAGE_MIN} pixels"
-        elif len(shape) == 2 and min(shape) >= IMAGE_MIN:
+        elif len(shape) == 2 and min(shape) >= IMAGE_MIN and spec.depth_images:
             reason = "its numbers don't all have the same finite bounds. If it is an image, "
             if spec.parts or spec.bare_part or spec.parallel or takes_num_envs(config.environment.id):
                 reason += f"give it the shape {[1, *shape]}"
@@ -84,16 +87,22 @@ def describe_flattened_images(config: Config, spec: EnvironmentSpec) -> list[str
 
 
 def better_option(config: Config, spec: EnvironmentSpec) -> str:
-    """Returns the CLI option of a sample-efficient algorithm for the user's environment, or "" for a shipped one."""
+    """Returns the CLI option with which this task would need fewer env_steps than with the defaults, or ""."""
+    is_plain_network = config.network.name in NETWORK_NAMES and not config.network.lstm_size
+    preset = preset_for(config, spec)
+    if spec.images:
+        return f"--preset {preset}"
     if is_shipped(config.environment):
-        return ""
+        return f"--preset {preset}" if preset and is_plain_network else ""
     is_bounded = isinstance(spec.actions, Box) and spec.actions.is_bounded
-    is_plain_network = config.network.name in NETWORK_NAMES and not config.network.lstm_size and not spec.images
-    return "--preset sac-simulator" if is_bounded and is_plain_network else "--algorithm ppo"
+    return _FOR_SIMULATORS if is_bounded and is_plain_network else "--algorithm ppo"
 
 
 def advice_on_algorithm(config: Config, option: str) -> list[str]:
     """Returns a line that recommends the sample-efficient CLI ``option``, unless the user has chosen an algorithm."""
+    is_on_policy = not isinstance(config.algorithm, ReplaySettings)
+    if config.preset == CONTINUOUS_PRESET and is_on_policy and option == _FOR_SIMULATORS:
+        return [f"the preset {config.preset} needs many env_steps. If they are expensive, add {option}"]
     if "name" in config.algorithm.model_fields_set or not option:
         return []
     return [f"the default, a2c, needs many env_steps. If they are expensive, add {option}"]

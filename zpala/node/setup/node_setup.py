@@ -13,6 +13,7 @@ from pathlib import Path
 import torch
 
 from zpala.config.sections import Config
+from zpala.config.task_preset import preset_for, with_task_preset
 from zpala.environments.adapters.atari_arguments import describe_atari
 from zpala.environments.name_resolution import resolve
 from zpala.environments.stepping.preflight import WORKER_BYTES, PreflightResult
@@ -92,7 +93,7 @@ class NodeSetup:
             raise ConfigError(
                 f"run.deterministic: true works only with one node, not with {nodes}. Start one node, or use false."
             )
-        self.requested = config  # the settings as the user gave them
+        self.requested = config  # the settings as the user gave them, and later with the task's preset
         self.peers = peers
         self._shutdown = shutdown
         self.topology = load_topology(config.gossip.topology, nodes, or_more=peers.hosts.is_rendezvous)
@@ -116,6 +117,7 @@ class NodeSetup:
         self.preflight = self._check_environment(resume, nodes_here)
         stack.callback(self.preflight.close)
         self.spec = self.preflight.spec
+        config = self.requested = with_task_preset(config, preset_for(config, self.spec))
         self._device_choice = choose_device(device_for(config, self.spec), position)
         self.device = self._device_choice.device
         self._workload = Workload(config, self.spec, self.preflight.workers, self.preflight.simulator)
@@ -272,7 +274,7 @@ class NodeSetup:
         """Returns the line of the machine's plan, followed by any advice on idle cores."""
         machine = this_machine(self.requested, torch.cuda.device_count() if self.device.type == "cuda" else 0)
         plan = MachinePlan(self._nodes_on_cores, self.plan, "")
-        line = describe_plan(plan, machine, self.spec)
+        line = describe_plan(plan, machine, self._workload)
         if self.peers.rendezvous_client is not None and not self._has_own_allocation:
             return [line]  # Further nodes of this machine may not have registered yet.
         learning = learning_of(self.requested, self.spec, self.algorithm, machine)

@@ -1,20 +1,22 @@
 """Describes a machine's plan to the user."""
 
+from zpala.config.task_preset import describe_preset, preset_for
 from zpala.node.setup.machine_plan import Machine, MachinePlan, Workload, busy_cores
-from zpala.rl.spec import EnvironmentSpec
 
 PLAN_PREFIX = "plan: "  # ``zpala launch`` shows the log lines of its nodes that begin like this.
 TIMES = " \N{MULTIPLICATION SIGN} "
 
 
-def describe_plan(plan: MachinePlan, machine: Machine, spec: EnvironmentSpec) -> str:
-    """Returns one line with the nodes, each node's environments, threads and workers, and the machine's resources."""
+def describe_plan(plan: MachinePlan, machine: Machine, workload: Workload) -> str:
+    """Returns one line with the nodes, each node's environments, threads and workers, the resources and the preset."""
     node = plan.node
+    spec = workload.spec
     parts = [_count(plan.nodes, "node"), _count(node.environments, "game" if spec.atari else "environment")]
     parts.append(_count(node.threads, "thread"))
     workers = f", with {_count(node.started_workers, 'worker')} per node," if node.workers else ""
     gpus = f" and {_count(min(machine.gpus, plan.nodes), 'GPU')}" if machine.gpus else ""
-    return f"{PLAN_PREFIX}{TIMES.join(parts)}{workers} on {_count(machine.cores, 'core')}{gpus}"
+    preset = describe_preset(workload.config, preset_for(workload.config, spec))
+    return f"{PLAN_PREFIX}{TIMES.join(parts)}{workers} on {_count(machine.cores, 'core')}{gpus}{preset}"
 
 
 def describe_idle_cores(

@@ -168,7 +168,7 @@ class AlgorithmSettings(Section):
     name: str = Field(
         "",
         description="A shipped algorithm, such as a2c, ppo, nstep_q, dqn or sac, or your own: "
-        "path/to/mine.py:Class or module:Class. By default a2c.",
+        "path/to/mine.py:Class or module:Class. By default a2c, or the preset's.",
     )
     num_steps: int = Field(ge=1, le=65_536, description="Rollout length: env_steps per environment and update.")
     gamma: float = Field(0.99, gt=0, le=1, description="Discount per env_step.")

@@ -8,7 +8,7 @@ default or preset: see ``Manifest.chosen``. For any other change, raise ``FORMAT
 import functools
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
@@ -54,6 +54,8 @@ def upgraded_fields(run: StoredRun) -> dict[str, Any]:
 def upgraded_settings(settings: Mapping[str, Any], run: StoredRun, format_version: int) -> dict[str, Any]:
     """Returns the settings that mean today what ``settings`` meant to ``run`` in ``format_version``."""
     upgraded = dict(settings)
+    if format_version <= 6 and _has_depth_images(run):
+        upgraded.setdefault("environment.depth_images", False)
     if format_version <= 5:
         upgraded.setdefault("run.eval_stochastic", False)
         if settings.get("network.name") == "small_cnn" and _has_images(run):
@@ -89,13 +91,23 @@ def _had_growing_batch(settings: Mapping[str, Any], run: StoredRun) -> bool:
 
 def _has_images(run: StoredRun) -> bool:
     """Returns whether the observations of ``run`` contain an image. Without a preflight check, it assumes so."""
+    # A grey image has equal and finite bounds.
+    return not run.spaces or any(axes > 2 or not re.search(r"\(|inf", bounds) for axes, bounds in _large_arrays(run))
+
+
+def _has_depth_images(run: StoredRun) -> bool:
+    """Returns whether ``run`` observes a table without an upper bound. Without a preflight check, it assumes so."""
+    unbounded = r"from [-+.e0-9]+ to (inf|[.0-9]+e\+)"
+    return not run.spaces or any(axes == 2 and re.match(unbounded, bounds) for axes, bounds in _large_arrays(run))
+
+
+def _large_arrays(run: StoredRun) -> Iterator[tuple[int, str]]:
+    """Yields the number of axes and the bounds of each observed Box that is large enough for an image."""
     for name, space in run.spaces.items():
         if name.startswith("observation") and (box := re.match(r"Box\[([0-9, ]*)\] (.*)", space)):
             sides = [int(side) for side in re.findall("[0-9]{1,9}", box[1])]
-            is_grey_image = len(sides) == 2 and not re.search(r"\(|inf", box[2])  # equal and finite bounds
-            if sum(side >= IMAGE_MIN for side in sides) >= 2 and (len(sides) > 2 or is_grey_image):
-                return True
-    return not run.spaces
+            if sum(side >= IMAGE_MIN for side in sides) >= 2:
+                yield len(sides), box[2]
 
 
 def _defaults_until_format_6(run: StoredRun) -> dict[str, Any]:

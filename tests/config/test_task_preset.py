@@ -1,0 +1,149 @@
+"""The kind of task chooses the preset, and a run keeps the choice with which it began."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from gymnasium import spaces
+
+from tests.node.test_run_choice import start_run
+from zpala.cluster.launch import settings_of_launch
+from zpala.config import task_preset
+from zpala.config.precedence import load_config
+from zpala.config.task_preset import is_preset_open, preset_for, with_task_preset
+from zpala.config.toml_files import toml_source
+from zpala.environments.spaces.storage_format import spec_of
+from zpala.node.setup.build import check_parts
+from zpala.node.setup.run_choice import Invocation, choose_run
+from zpala.node.start import settings_of_node
+from zpala.runs.directory import LaunchInfo, LaunchMethod, ResumeMode
+from zpala.runs.manifest import make_manifest
+
+SCREEN = spaces.Box(0, 255, (40, 40, 3), np.uint8)
+VECTOR = spaces.Box(-1.0, 1.0, (2,))
+CHOICE = spaces.Discrete(3)
+PIXELS = spec_of("task", SCREEN, CHOICE)
+CONTROL = spec_of("task", VECTOR, VECTOR)
+TASK = {"environment.id": "Task-v0"}
+SUBCLASS = """
+import zpala
+class Mine(zpala.A2C):
+    class Settings(zpala.A2CSettings):
+        gae_lambda: float = 0.5
+        weight: float = 1.0
+"""
+
+
+@pytest.fixture(autouse=True)
+def project(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "mine.py").write_text(SUBCLASS)
+
+
+def chosen(spec, given):
+    config = load_config(None, TASK | given)
+    return with_task_preset(config, preset_for(config, spec))
+
+
+def launch_of(config, spec, **manifest):
+    facts = LaunchInfo(launcher=LaunchMethod.LOCAL, nodes=1)
+    stored = make_manifest(config, spec).model_copy(update=manifest)
+    return Invocation(config, stored, "n0 127.0.0.1:5670\n", None, facts=facts)
+
+
+def repeated(spec, given):
+    config = settings_of_launch(load_config(None, TASK | given), None, TASK | given, None, resume=None)
+    return with_task_preset(config, preset_for(config, spec))
+
+
+@pytest.mark.parametrize(
+    ("spec", "preset"),
+    [
+        (PIXELS, "pala"),
+        (PIXELS.with_masks().with_controller(), "pala"),
+        (spec_of("task", spaces.Dict(eye=SCREEN, speed=VECTOR), VECTOR), "pala"),
+        (spec_of("task", spaces.Box(0.0, np.inf, (48, 64)), CHOICE), "pala"),
+        (spec_of("task", spaces.Box(0.0, np.inf, (48, 64)), CHOICE, depth_images=False), None),
+        (spec_of("task", spaces.Box(0, 255, (7, 7, 3), np.uint8), CHOICE).with_masks(), None),
+        (spec_of("task", VECTOR, CHOICE), None),
+        (CONTROL, task_preset.CONTINUOUS_PRESET),
+    ],
+)
+def test_the_spaces_choose_the_preset(spec, preset):
+    config = chosen(spec, {})
+    assert config.preset == preset
+    assert ("small_cnn" in check_parts(config, spec).describe()) == (preset == "pala")
+
+
+@pytest.mark.parametrize(
+    "given", [{"algorithm.name": "a2c"}, {"algorithm.lr": 0.1}, {"network.lstm_size": 8}, {"preset": None}]
+)
+def test_a_setting_of_the_learner_declines_the_preset(given):
+    assert chosen(PIXELS, given).preset is None
+
+
+@pytest.mark.parametrize("preset", ["ppo-mujoco", "sac-halfcheetah", "sac-pendulum", "sac-simulator"])
+def test_a_chosen_preset_leaves_the_task_and_the_budget_alone(preset, monkeypatch):
+    monkeypatch.setattr(task_preset, "CONTINUOUS_PRESET", preset)
+    given = {"environment.args.size": 3, "environment.controller": 0.0, "environment.num_envs": 3, "run.seed": 7}
+    config = chosen(CONTROL.with_controller(), given)
+    expected = load_config(None, TASK | given | {"preset": preset, "environment.wrappers": []}).values()
+    if preset == "ppo-mujoco":
+        expected["algorithm.scale_rewards"] = True
+    assert config.values() == expected
+    unbounded = spec_of("task", VECTOR, spaces.Box(-np.inf, np.inf, (1,)))
+    assert chosen(unbounded, {}).preset == (None if preset.startswith("sac") else preset)
+
+
+@pytest.mark.parametrize("spec", [PIXELS, CONTROL, spec_of("task", VECTOR, CHOICE)])
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_the_nodes_of_a_launcher_read_its_choice_and_make_none(spec, is_stored):
+    config = chosen(spec, {})
+    assert config.run.total_env_steps == 1_000_000
+    of_node = load_config(toml_source(config.to_toml(), "config.toml"), {}, is_stored=is_stored)
+    assert of_node.values() == config.values()
+    assert not is_preset_open(of_node)
+
+
+@pytest.mark.parametrize("env", ["Task-v0", "ALE/Pong-v5"])
+def test_a_subclass_of_a2c_gets_the_preset_of_its_baseline_but_keeps_its_own_defaults(env):
+    baseline = chosen(PIXELS, {"environment.id": env}).values()
+    mine = chosen(PIXELS, {"environment.id": env, "algorithm.name": "mine.py:Mine", "algorithm.weight": 2.0}).values()
+    differing = {name for name, value in mine.items() if value != baseline.get(name)}
+    assert differing == {"algorithm.name", "algorithm.gae_lambda", "algorithm.weight"}
+    assert chosen(CONTROL, {"algorithm.name": "mine.py:Mine"}).preset is None
+
+
+@pytest.mark.parametrize("named", [{}, {"run.directory": "named"}])
+@pytest.mark.parametrize(
+    ("spec", "given"),
+    [(PIXELS, {}), (CONTROL, {}), (PIXELS, {"environment.id": "ALE/Pong-v5", "algorithm.name": "mine.py:Mine"})],
+)
+def test_a_run_from_before_the_choice_continues_without_a_preset(spec, given, named):
+    run = start_run(launch_of(chosen(spec, given | named | {"preset": None}), spec, task_preset=None))
+    config = repeated(spec, given | named)
+    assert config.preset is None
+    assert choose_run(launch_of(config, spec), ResumeMode.UNFINISHED) == run
+
+
+def test_a_run_keeps_its_preset_if_the_task_would_choose_another_now(monkeypatch):
+    monkeypatch.setattr(task_preset, "CONTINUOUS_PRESET", "ppo-mujoco")
+    run = start_run(launch_of(chosen(CONTROL, {}), CONTROL))
+    monkeypatch.setattr(task_preset, "CONTINUOUS_PRESET", "sac-simulator")
+    assert choose_run(launch_of(repeated(CONTROL, {}), CONTROL), ResumeMode.UNFINISHED) == run
+    assert repeated(CONTROL, {"run.total_env_steps": 5000}).preset == "sac-simulator"
+
+
+@pytest.mark.parametrize("given", [{"algorithm.name": "a2c"}, {"preset": "gala"}])
+def test_the_run_of_another_command_lends_no_preset(given):
+    start_run(launch_of(chosen(PIXELS, given), PIXELS))
+    assert repeated(PIXELS, {}).preset == "pala"
+
+
+def test_a_late_node_of_a_slurm_job_finds_the_run_of_the_first(monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_ID", "5")
+    first = settings_of_node(None, TASK, Path("slurm:"), ResumeMode.UNFINISHED)
+    start_run(replace(launch_of(with_task_preset(first, "pala"), PIXELS), node="n0"))
+    late = settings_of_node(None, TASK, Path("slurm:"), ResumeMode.UNFINISHED)
+    assert (late.preset, late.run.directory) == ("pala", first.run.directory)

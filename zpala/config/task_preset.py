@@ -1,0 +1,60 @@
+"""Lets the kind of task choose the preset, if the user has left that choice open.
+
+Only the preflight check finds the spaces, so the preset is added to settings that were loaded without it. The choice
+depends on nothing that is measured, so all nodes make the same one. An Atari id needs no check; see ``load_config``.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from zpala.config.precedence import IMAGE_PRESET, extends_a2c, load_config
+from zpala.config.sections import Config
+from zpala.config.settings_source import SettingsSource
+from zpala.config.toml_files import preset_source, toml_source
+
+if TYPE_CHECKING:
+    from zpala.rl.spec import EnvironmentSpec
+
+CONTINUOUS_PRESET = "ppo-mujoco"
+
+
+def preset_for(config: Config, spec: EnvironmentSpec) -> str | None:
+    """Returns the preset that suits the spaces in ``spec``, or None if the plain defaults do."""
+    from zpala.rl.action_spaces import Box
+    from zpala.rl.algorithm_lookup import ALGORITHMS
+
+    if spec.images:
+        return IMAGE_PRESET
+    if not isinstance(spec.actions, Box) or config.algorithm.name not in ALGORITHMS:
+        return None
+    algorithm = preset_source(CONTINUOUS_PRESET, SettingsSource("", {}, {})).values["algorithm.name"]
+    needs_bounds = ALGORITHMS[str(algorithm)].CAPABILITIES.heads == "twin_critics"
+    return None if needs_bounds and not spec.actions.is_bounded else CONTINUOUS_PRESET
+
+
+def is_preset_open(config: Config) -> bool:
+    """Returns whether the user has given no preset, and no setting of the network or of the algorithm.
+
+    A subclass of A2C and the settings that it adds don't count, so that it gets the preset of its baseline.
+    """
+    from zpala.rl.algorithms.a2c import A2CSettings
+
+    given = config.algorithm.model_fields_set & A2CSettings.model_fields.keys()
+    if extends_a2c(config.algorithm.name):
+        given.discard("name")
+    return not (given or config.network.model_fields_set or "preset" in config.model_fields_set)
+
+
+def with_task_preset(config: Config, preset: str | None) -> Config:
+    """Returns ``config`` with the ``preset`` that ``preset_for`` has chosen, if the user has left that choice open."""
+    if preset is None or not is_preset_open(config):
+        return config
+    return load_config(toml_source(config.given_toml(), ""), {}, task_preset=preset)
+
+
+def describe_preset(config: Config, task_preset: str | None) -> str:
+    """Returns the end of a plan's line, which names the preset if it is the one that the task chooses."""
+    if config.preset is None or config.preset != task_preset:
+        return ""
+    return f"; preset {config.preset} for {'images' if config.preset == IMAGE_PRESET else 'continuous actions'}"
