@@ -10,9 +10,11 @@ import torch
 from numpy.typing import NDArray
 
 from zpala.environments.adapters.base import mask_of
+from zpala.environments.adapters.standalone import standalone_environment
 from zpala.environments.scripted_controller import ControllerRunner
 from zpala.environments.stepping.preflight import find_format
 from zpala.environments.wrapping.wrapper_state import load_wrapper_state
+from zpala.environments.wrapping.wrappers import inner_rewards
 from zpala.errors import ConfigError, UnsupportedEnvironment
 from zpala.results.rollouts import action_sampler, compare_with_training, isolated, load_agent
 from zpala.runs.trained_models import TrainedModel
@@ -21,16 +23,17 @@ from zpala.runs.trained_models import TrainedModel
 class Policy:
     """A trained policy. Call it with an observation to get the action for ``env.step``.
 
-    ``zpala.load_policy`` creates it. If the run had a hand-written controller, an LSTM or
+    ``zpala.load_policy`` creates it, and ``make_env`` creates the environment that it expects.
+    If the run had a hand-written controller, an LSTM or
     ``environment.action_memory``, call ``reset`` at the start of every episode. If the run had
     ``environment.wrappers``, observations and actions are those of the wrapped environment.
 
-    A policy that corrects a controller runs that controller, too. If the run had wrappers, the policy can't do so,
-    because the controller needs the unwrapped observation. Then pass the controller's action with every observation.
+    A policy that corrects a controller runs that controller, too. If the run had wrappers, the controller needs the
+    unwrapped observation, which the policy reads from the environment of ``make_env``. With an environment of your own,
+    or with several, pass the controller's action with every observation.
 
     For Atari, an observation holds the last four grey frames of 84 x 84 pixels, as
-    ``uint8[4, 84, 84]``. Gymnasium's ``AtariPreprocessing`` and ``FrameStackObservation`` return
-    this format.
+    ``uint8[4, 84, 84]``.
 
     If the environment has action masks that are not a part of the observation, pass the mask, too:
     ``policy(observation, info["action_mask"])``.
@@ -45,12 +48,12 @@ class Policy:
         spec: The description of the environment's observations and actions.
         format: The environment's Gymnasium spaces, and their conversion for the network.
         statistics: Names of the running statistics that the environment's wrappers collected in
-            training, and that may change observations. If there are any, call ``restore``.
+            training, and that may change observations. If you create the environment yourself, call ``restore``.
 
     Example:
         ```python
         policy = zpala.load_policy("runs/latest")
-        env = gymnasium.make("CartPole-v1")
+        env = policy.make_env()
         observation, info = env.reset()
         observation, reward, terminated, truncated, info = env.step(policy(observation))
         ```
@@ -59,6 +62,8 @@ class Policy:
     def __init__(self, agent: TrainedModel, *, stochastic: bool | None = None, seed: int = 0) -> None:
         config, parameters, wrapper_states, manifest = agent
         self._wrapper_states = wrapper_states
+        self._settings = config.environment
+        self._recorders: list[Any] = []  # They keep the raw observations, one for each environment from ``make_env``.
         self.statistics = [
             name
             for name in (wrapper_states[0] if wrapper_states else ())
@@ -78,6 +83,37 @@ class Policy:
         self._needs_action = bool(config.environment.wrappers) and isinstance(controller, str)
         self._sampler = action_sampler(manifest, stochastic, seed)
         self.reset()
+
+    def make_env(self, **env_args: Any) -> Any:
+        """Creates the environment of training, with its arguments, time limit, wrappers and their statistics.
+
+        An Atari game has the frames and sticky actions of training, raw rewards, and whole episodes with all lives.
+        The environment runs in this process. Close it when you are done.
+
+        Args:
+            **env_args: Arguments that differ from the run's, such as ``render_mode="human"``.
+
+        Returns:
+            A ``gymnasium.Env``, also if training used a vector environment. For PettingZoo, a ``ParallelEnv``.
+
+        Raises:
+            ConfigError: zpala can't use the environment with these arguments.
+        """
+        env = standalone_environment(self._settings.with_args(env_args))
+        self.restore(env)
+        if self._needs_action:
+            self._recorders.append(env if self._slots else inner_rewards(env))  # PettingZoo forwards attributes.
+        return env
+
+    def _raw_observations(self) -> Mapping[int, Any]:
+        """Returns the latest observations of the environment from ``make_env``, before its wrappers, by slot."""
+        if len(self._recorders) != 1:
+            raise ConfigError(
+                "the controller needs the observation from before the wrappers. Play in one environment from "
+                "policy.make_env(), or call the controller yourself: policy(observation, controller_action=...)"
+            )
+        (recorder,) = self._recorders
+        return self._by_slot(recorder.own_observations) if self._slots else {0: recorder.own_observation}
 
     def reset(self) -> None:
         """Starts a new episode: resets the LSTM state, the past actions and any hand-written controller."""
@@ -119,7 +155,7 @@ class Policy:
         if not self._restored:
             warnings.warn(
                 f"in training, the environment had learned {', '.join(self.statistics)}. "
-                "Call policy.restore(env) before env.reset()",
+                "Use policy.make_env(), or call policy.restore(env) before env.reset()",
                 stacklevel=3,  # torch.no_grad adds one level
             )
             self._restored = True
@@ -149,10 +185,8 @@ class Policy:
         if self._controller is None:
             return
         if self._needs_action and not given:
-            raise ConfigError(
-                "the controller needs the observation from before the wrappers, so the policy can't run it. "
-                "Call it yourself: policy(observation, controller_action=...)"
-            )
+            raw = self._raw_observations()
+            observations = {slot: raw[slot] for slot in observations if slot in raw}
         self._controller.propose(observations, self._observations, self._episode_starts.numpy(), given)
 
     def _store(self, slot: int, observation: Any, mask: Any) -> None:
