@@ -159,7 +159,7 @@ def _wrapped(env: Any, settings: EnvironmentConfig, step_limit: int | None) -> E
         raise UnsupportedEnvironment(
             "the factory returned an AECEnv, whose agents take turns. Name the module's "
             "parallel_env instead, or return pettingzoo.utils.aec_to_parallel(env). "
-            "For a game against an opponent, see examples/board_game.py"
+            "For a game against an opponent, return a gymnasium.Env whose step also makes the opponent's move"
         )
     if isinstance(env, VectorEnv) or hasattr(env, "step_async"):
         raise UnsupportedEnvironment(
