@@ -4,11 +4,13 @@ import sys
 from typing import NoReturn
 
 from zpala.cli.commands import main
+from zpala.system.command_start import mark_command_start
 from zpala.system.stdio import end_process
 
 
 def run() -> NoReturn:
     """Runs the command line, and ends the process."""
+    mark_command_start()
     # These commands create environment instances in this process. The instances' subprocesses must not
     # outlive this process.
     if sys.argv[1:2] in (["node"], ["eval"], ["video"]):

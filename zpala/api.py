@@ -29,6 +29,7 @@ from zpala.runs.checkpoints import result_path
 from zpala.runs.directory import node_directories
 from zpala.runs.metrics_log import read_rows
 from zpala.runs.trained_models import load_trained
+from zpala.system.command_start import mark_command_start
 from zpala.system.paths import user_path
 from zpala.system.user_code.file_importer import forget_edited_files, stop_import
 
@@ -70,7 +71,8 @@ class TrainOptions(TypedDict, total=False):
     network: Code
     network_args: Mapping[str, object]
     freeze: str | Sequence[str]
-    total_env_steps: int
+    total_env_steps: int | None
+    time: str | None
     target_return: float | None
     target: Mapping[str, float | str | None]
     eval_every: int | None
@@ -577,6 +579,7 @@ def train(
         )
         ```
     """
+    mark_command_start()
     stop_import()
     forget_edited_files()
     overrides = as_settings({**(settings or {}), **_options_as_settings(options)})

@@ -16,6 +16,7 @@ from tests.waiting import LIMIT_S
 from zpala.averaging.connection import GossipConnection
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.errors import Interrupted
+from zpala.gossip.budget import Budget
 from zpala.gossip.events import ClusterView
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.messages import BatchRoundStatus, ProcessProgress
@@ -62,7 +63,7 @@ class Node:
         made = GossipConnection(
             claim,
             ClusterSpec(self.hosts, topology, self.settings, config_fingerprint, store=self.store),
-            StopConditions(self.budget),
+            StopConditions(Budget(self.budget)),
             PriorTraining(),
             self.model,
             ProcessHooks(ThreadErrorCollector(), self.interrupt.is_set),

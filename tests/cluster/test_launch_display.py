@@ -273,6 +273,14 @@ def test_a_dumb_terminal_gets_lines_and_no_colour_is_obeyed(monkeypatch: pytest.
     assert output.getvalue().endswith("zpala eval runs/x\n"), "the others have finished the run"
 
 
+def test_a_budget_in_time_is_shown_as_the_newest_row_has_it() -> None:
+    with display(io.StringIO(), load_config(None, {"run.time": "10m"})) as shown:
+        shown.take_row("n0", row(100, 2, 2, cluster_time_s=60.0, progress=1.0, time_left_s=0.0))  # before an extension
+        shown.take_row("n1", row(100, 2, 2, cluster_time_s=150.0, progress=0.25, time_left_s=450.0))
+        assert "(25 %)" in shown.line()
+        assert "0:07:30 left" in shown.line()
+
+
 def test_a_missed_target_offers_a_larger_budget() -> None:
     output = io.StringIO()
     with display(output, load_config(None, {"run.total_env_steps": 1000, "run.target_return": 475})) as shown:

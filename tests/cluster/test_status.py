@@ -213,6 +213,16 @@ def test_a_running_and_an_ended_node_show_the_training_return_of_the_log() -> No
     assert [node["return"] for node in json.loads(tool.as_json(reports))["nodes"]] == [30.0, 30.0]
 
 
+def test_a_run_with_a_budget_in_time_shows_the_time_left() -> None:
+    state = ReportedState(phase="running")
+    status = Status(
+        node="n0", rank=0, run_id=b"", config_fingerprint={}, reported_state=state, peers=(), time_left_s=90.0
+    )
+    reports = [NodeReport(HOST, ObservedNodeStatus(ProcessStage.TRAINING, phase="running", status=status))]
+    assert "1m30s" in as_text(reports)
+    assert json.loads(tool.as_json(reports))["nodes"][0]["time_left_s"] == 90.0
+
+
 def write_facts(run: Path, node: str, /, **facts: object) -> None:
     (run / "nodes" / node).mkdir(parents=True)
     (run / "nodes" / node / "run.json").write_text(json.dumps({"host": platform.node(), **facts}))

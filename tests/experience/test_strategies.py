@@ -15,6 +15,7 @@ from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.strategies.sharing import RoundDecision, SharingStrategy
 from zpala.experience.strategies.strategy import BatchRoundSettings, GossipLink, Strategy
 from zpala.gossip import codec
+from zpala.gossip.budget import Budget
 from zpala.gossip.events import ClusterView
 from zpala.gossip.messages import COUNT_MAX, BatchRoundEntry, BatchRoundStatus, ExperienceLogDigest, ExperienceLogId
 
@@ -57,11 +58,11 @@ LINK = cast(GossipLink, NoPeers())
 
 
 def shared_batch(**changes: Any) -> SharedBatch:
-    return SharedBatch(replace(ROUND_SETTINGS, **changes), OWN, 1, ProgressCounters(BUDGET), Clock())
+    return SharedBatch(replace(ROUND_SETTINGS, **changes), OWN, 1, ProgressCounters(Budget(BUDGET)), Clock())
 
 
 def shared_replay() -> SharedReplay:
-    return SharedReplay(ROUND_SETTINGS, OWN, 1, ProgressCounters(BUDGET), Clock())
+    return SharedReplay(ROUND_SETTINGS, OWN, 1, ProgressCounters(Budget(BUDGET)), Clock())
 
 
 def decide(strategy: SharingStrategy, now: float) -> RoundDecision:
@@ -177,8 +178,8 @@ def test_the_consumer_offsets_keep_the_position_of_each_slot() -> None:
 
 def test_only_off_policy_rounds_grow_with_the_simulators_and_the_age_limit_follows_the_fragments() -> None:
     round_settings = replace(ROUND_SETTINGS, num_steps=64, slots=4, shortest=32, size_max=1000)
-    on_policy = SharedBatch(round_settings, OWN, 4, ProgressCounters(BUDGET), Clock())
-    off_policy = SharedReplay(round_settings, OWN, 4, ProgressCounters(BUDGET), Clock())
+    on_policy = SharedBatch(round_settings, OWN, 4, ProgressCounters(Budget(BUDGET)), Clock())
+    off_policy = SharedReplay(round_settings, OWN, 4, ProgressCounters(Budget(BUDGET)), Clock())
     for slots, grown, age_max in ((4, 256, 4), (8, 12 * 32, 5), (2**20, 1000, 7), (4, 256, 4)):
         set_view(on_policy, slots=slots)
         set_view(off_policy, slots=slots)
@@ -281,7 +282,9 @@ def test_invented_logs_and_slots_dont_pile_up_in_the_consumer_offsets() -> None:
 
 
 def test_the_steps_of_a_crashed_simulator_do_not_wait_for_the_rest_of_their_segment() -> None:
-    strategy = OwnRollouts(replace(ROUND_SETTINGS, slots=2, shortest=0), OWN, ProgressCounters(BUDGET), NoScaling())
+    strategy = OwnRollouts(
+        replace(ROUND_SETTINGS, slots=2, shortest=0), OWN, ProgressCounters(Budget(BUDGET)), NoScaling()
+    )
     add(strategy, OWN, SIZE - 1, slot=0)
     add(strategy, OWN, SIZE, slot=1)
     assert strategy.ready() == SIZE
@@ -294,7 +297,7 @@ def test_the_steps_of_a_crashed_simulator_do_not_wait_for_the_rest_of_their_segm
 @pytest.mark.parametrize(("stores_frames", "ready"), [(False, 2 * SIZE), (True, SIZE)])
 def test_own_steps_for_a_replay_buffer_wait_for_a_segment_only_as_frames(stores_frames: bool, ready: int) -> None:
     round_settings = replace(ROUND_SETTINGS, slots=2, shortest=2, stores_frames=stores_frames)
-    strategy = OwnRollouts(round_settings, OWN, ProgressCounters(BUDGET), NoScaling(), averages_each_step=True)
+    strategy = OwnRollouts(round_settings, OWN, ProgressCounters(Budget(BUDGET)), NoScaling(), averages_each_step=True)
     add(strategy, OWN, 1, slot=0)
     add(strategy, OWN, 2 * SIZE - 1, slot=1)
     assert strategy.ready() == ready

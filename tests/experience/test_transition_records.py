@@ -24,6 +24,7 @@ from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.strategies.strategy import BatchRoundSettings
 from zpala.experience.transition_records import EPISODE, NEXT, SLOT, STEP, VERSION, RolloutPacker, StepFormat, Steps
+from zpala.gossip.budget import Budget
 from zpala.gossip.events import TransitionChunk
 from zpala.gossip.messages import ExperienceLogId
 from zpala.gossip.transition_store import TransitionStore
@@ -44,7 +45,7 @@ PEER = ExperienceLogId(1, 7)
 def log_of(step_format: StepFormat, capacity: int = 100, held: int = 100) -> tuple[ExperienceLog, LogReplayBuffer]:
     round_settings = BatchRoundSettings(num_steps=2, slots=1, shortest=1, size_max=100, wait_s=1.0)
     replay = LogReplayBuffer(capacity, clips_rewards=False, pinned=False)
-    strategy = SharedReplay(round_settings, ExperienceLogId(0, 1), 1, ProgressCounters(1000), lambda: 0.0)
+    strategy = SharedReplay(round_settings, ExperienceLogId(0, 1), 1, ProgressCounters(Budget(1000)), lambda: 0.0)
     return ExperienceLog(
         step_format, strategy, store=TransitionStore(step_format.dtype.itemsize, held, threading.RLock()), replay=replay
     ), replay
@@ -144,7 +145,7 @@ def test_any_bytes_give_a_finite_rollout(position: int, inserted: bytes) -> None
 def test_a_node_that_loads_a_peers_state_finds_the_earlier_steps_in_the_log_and_cuts_no_fragment() -> None:
     """Three simulators have made six steps each, and the model has learned from four of each."""
     round_settings = BatchRoundSettings(num_steps=6, slots=1, shortest=4, size_max=100, wait_s=1.0)
-    strategy = SharedBatch(round_settings, ExperienceLogId(0, 1), 1, ProgressCounters(1000), lambda: 0.0)
+    strategy = SharedBatch(round_settings, ExperienceLogId(0, 1), 1, ProgressCounters(Budget(1000)), lambda: 0.0)
     strategy.load_offsets({"learned": 12, "logs": [(PEER, {ALL_SLOTS: 12})]})
     log = ExperienceLog(NUMBERS, strategy, store=TransitionStore(NUMBERS.dtype.itemsize, 100))
     steps = numbered([10 * column + step for step in range(6) for column in range(3)])

@@ -121,7 +121,7 @@ def test_every_message_has_a_sample() -> None:
 
 
 def test_hand_worked_frame() -> None:
-    frame = b"ZPA1\x14\x04\x86" + b"\xa7session\x05" + b"\xa8state_id\x00" + b"\xa4part\x01" + b"\xaaage_max_ms\x00"
+    frame = b"ZPA1\x15\x04\x86" + b"\xa7session\x05" + b"\xa8state_id\x00" + b"\xa4part\x01" + b"\xaaage_max_ms\x00"
     frame += b"\xa6offset\x00" + b"\xa9bytes_max\x07"
     assert encode(m.TrainingStateRequest(session=5, part=1, bytes_max=7)) == frame
     assert decode_up(frame) == m.TrainingStateRequest(session=5, part=1, bytes_max=7)
@@ -139,8 +139,8 @@ def test_numpy_numbers_become_plain_ones() -> None:
         (b"ZPA2\x01\x07", "magic"),
         (b"GET / ", "magic"),
         (b"ZPA1\x01\x07", "version"),
-        (b"ZPA1\x14\x3f", "type"),
-        (b"ZPA1\x14", "limit"),
+        (b"ZPA1\x15\x3f", "type"),
+        (b"ZPA1\x15", "limit"),
     ],
 )
 def test_frames_of_others(start: bytes, code: str) -> None:

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from tests.sim.cluster import VirtualCluster
+from zpala.gossip.budget import Budget
 from zpala.gossip.messages import TrainingStateData
 from zpala.gossip.phases import Phase
 from zpala.gossip.plausibility import UNRELATED_DISTANCE
@@ -233,7 +234,7 @@ def test_after_the_heal_the_run_ends_as_any_other() -> None:
     cluster.network.heal()
     cluster.run(20.0)
     for node in cluster.nodes:
-        node.protocol._known.budget = cluster.nodes[0].protocol._known.total + 1
+        node.protocol._known.budget = Budget(cluster.nodes[0].protocol._known.total + 1)
     assert cluster.run(20.0, lambda: all(node.drained for node in cluster.nodes))
     assert [node.drained for node in cluster.nodes] == ["drained"] * 4
     assert cluster.distance() < 5e-3

@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.sim.cluster import VirtualCluster, ring
+from zpala.gossip.budget import Budget
 from zpala.gossip.events import INHERITED, RunStepCounts
 from zpala.gossip.failure_detector import FailureDetector
 from zpala.gossip.heartbeats import ENV_STEPS_MAX, ProcessTable
@@ -51,7 +52,7 @@ def node_state(rank: int = 0, run_id: bytes = RUN, incarnation: int = 1) -> Loca
 
 
 def table_of(node: LocalNodeState, budget: int = 1000, resumed: RunStepCounts | None = None) -> ProcessTable:
-    return ProcessTable(node, FailureDetector(node.members, node.settings), budget, resumed)
+    return ProcessTable(node, FailureDetector(node.members, node.settings), Budget(budget), resumed)
 
 
 def made(rank: int = 0, budget: int = 1000, run_id: bytes = RUN, incarnation: int = 1) -> ProcessTable:

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from tests.sim.cluster import NUMEL, VirtualCluster, full, schema_of
+from zpala.gossip.budget import Budget
 from zpala.gossip.codec import decode_up, encode
 from zpala.gossip.events import (
     ClusterView,
@@ -84,7 +85,7 @@ def make(
     protocol = Protocol(
         NodeIdentity(rank, incarnation=100, run_id=run_id),
         ClusterSpec(hosts, full(size), settings or GossipSettings(), config_fingerprint, versions or {}),
-        StopConditions(budget=10**6),
+        StopConditions(Budget(10**6)),
         PriorTraining(),
         memory or TransferBuffers(schema_of(NUMEL), vectors(BUFFERS_MIN), {"parameters": vectors(1)[0]}),
         rng=random.Random(1),

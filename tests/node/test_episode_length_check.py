@@ -6,11 +6,14 @@ import gymnasium
 import pytest
 
 import zpala
+from zpala.experience.progress_counters import ProgressCounters
+from zpala.gossip.budget import Budget
+from zpala.gossip.messages import RunTime
 from zpala.node.reporting.episode_length_check import FIRST_EPISODE_S, EpisodeLengthCheck
 
 
 def test_a_slow_simulator_with_a_time_limit_is_warned_of_at_the_start(caplog: pytest.LogCaptureFixture) -> None:
-    length_check = EpisodeLengthCheck(total_env_steps=20_000, time_limit=720)
+    length_check = EpisodeLengthCheck(ProgressCounters(Budget(20_000)), time_limit=720)
     length_check.see(simulators=6, agents=2.0, steps=800)
     length_check.check(FIRST_EPISODE_S)
     length_check.see(simulators=7, agents=2.0, steps=1)
@@ -24,12 +27,25 @@ def test_a_slow_simulator_with_a_time_limit_is_warned_of_at_the_start(caplog: py
 
 
 def test_without_a_time_limit_half_of_the_budget_must_pass(caplog: pytest.LogCaptureFixture) -> None:
-    length_check = EpisodeLengthCheck(total_env_steps=100, time_limit=None)
+    length_check = EpisodeLengthCheck(ProgressCounters(Budget(100)), time_limit=None)
     for steps in (49, 50):
         assert not caplog.messages
         length_check.see(simulators=1, agents=1.0, steps=steps)
         length_check.check(1e6)
     assert caplog.messages[0].endswith("No episode has ended within 50 steps. Increase run.total_env_steps")
+
+
+def test_a_budget_in_time_is_judged_by_the_speed_so_far(caplog: pytest.LogCaptureFixture) -> None:
+    progress = ProgressCounters(Budget(time_s=1000), cluster_env_steps=1)
+    length_check = EpisodeLengthCheck(progress, time_limit=720)
+    progress.time = RunTime(20.0)
+    length_check.check(20.0)
+    assert not caplog.messages, "the first steps may be slow"
+    progress.cluster_env_steps, progress.time = 250, RunTime(250.0)
+    length_check.check(250.0)
+    (message,) = caplog.messages
+    assert "only 1,000 steps" in message
+    assert message.endswith("run.time")
 
 
 def long_pendulum() -> gymnasium.Env[object, object]:

@@ -21,6 +21,7 @@ from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.environments.stepping.pool import PoolOptions
 from zpala.errors import Interrupted
+from zpala.gossip.budget import Budget
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.node.loop.learner import Learner
@@ -96,7 +97,7 @@ class Node:
         connection = GossipConnection(
             claim,
             ClusterSpec(self.hosts, load_topology("full", len(self.hosts)), self.config.gossip, config_fingerprint={}),
-            StopConditions(self.config.run.total_env_steps),
+            StopConditions(Budget(self.config.run.total_env_steps)),
             PriorTraining(),
             TrainingStateAdapter(state.training),
             ProcessHooks(supervisor, interrupted),

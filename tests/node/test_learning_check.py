@@ -9,6 +9,7 @@ import torch
 
 from tests.rl.rollouts import spec
 from zpala.experience.progress_counters import ProgressCounters
+from zpala.gossip.budget import Budget
 from zpala.node.reporting.learning_check import LearningCheck, uniform_entropy
 from zpala.rl.action_spaces import ActionSpace, Box, Discrete, MultiDiscrete
 from zpala.rl.rollout import Rollout
@@ -23,7 +24,7 @@ def train(
     actions: ActionSpace | None = None,
 ) -> None:
     """Plays a run with an episode and an update in every 1,000 env_steps."""
-    progress = ProgressCounters(budget)
+    progress = ProgressCounters(Budget(budget))
     check = LearningCheck(progress)
     rollout = Rollout(replace(spec(), actions=actions or Discrete(4)), 1, 1)
     rollout.valid.fill_(True)

@@ -116,6 +116,12 @@ def test_sixteen_nodes_of_pala_play_four_games_each() -> None:
     assert plan_of(workload_of("breakout")).node.environments == 4
 
 
+def test_a_short_time_gets_fewer_nodes_than_a_long_one() -> None:
+    short, long = (plan_of(workload_of("a2c, 1 ms", {"run.time": time})) for time in ("5s", "1h"))
+    assert short.nodes < long.nodes
+    assert "--time" in short.limit
+
+
 @pytest.mark.parametrize("algorithm", ["a2c", "nstep_q", "ppo", "dqn"])
 @pytest.mark.parametrize("budget", [5_000, 450_000, 10**7])
 def test_a_step_of_a_millisecond_gets_half_of_the_cores(algorithm: str, budget: int) -> None:

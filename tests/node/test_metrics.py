@@ -9,6 +9,7 @@ import pytest
 from zpala.config.score_metrics import ScoreMetric
 from zpala.environments.stepping.episodes import Episode
 from zpala.experience.progress_counters import ProgressCounters
+from zpala.gossip.budget import Budget
 from zpala.gossip.events import ClusterView
 from zpala.gossip.messages import EpisodeMeans
 from zpala.node.reporting.console import format_line
@@ -32,7 +33,7 @@ def row_of(report: MetricsAggregator, now: float, *, env_steps: int, updates: in
 
 
 def test_speed_counts_the_interval_and_not_the_wait_before_the_start() -> None:
-    report = MetricsAggregator(ProgressCounters(BUDGET), frame_skip=4, interval_s=10.0, now=100.0)
+    report = MetricsAggregator(ProgressCounters(Budget(BUDGET)), frame_skip=4, interval_s=10.0, now=100.0)
     report.start(130.0)
     assert not report.due(131.3)
     assert report.due(131.4), "the first rows come soon"
@@ -50,7 +51,7 @@ def test_speed_counts_the_interval_and_not_the_wait_before_the_start() -> None:
 
 
 def test_returns_are_of_the_last_hundred_episodes() -> None:
-    report = MetricsAggregator(ProgressCounters(BUDGET), 1, 1.0, 0.0)
+    report = MetricsAggregator(ProgressCounters(Budget(BUDGET)), 1, 1.0, 0.0)
     assert "charts/episodic_return" not in row_of(report, 1.0, env_steps=1, updates=1)
     record(report, [Episode(0, 1000.0, 5)] * 3)
     record(report, (Episode(0, float(i), 10) for i in range(100)))
@@ -61,7 +62,7 @@ def test_returns_are_of_the_last_hundred_episodes() -> None:
 
 
 def test_metrics_of_the_environment_are_means_of_the_episodes_that_have_them() -> None:
-    report = MetricsAggregator(ProgressCounters(BUDGET), 1, 1.0, 0.0)
+    report = MetricsAggregator(ProgressCounters(Budget(BUDGET)), 1, 1.0, 0.0)
     record(report, [Episode(0, 0.0, 1, {"env/old": 1.0})])
     record(
         report,
@@ -76,14 +77,14 @@ def test_metrics_of_the_environment_are_means_of_the_episodes_that_have_them() -
         "env/energy": 1e-7,
         "env/is_success": 0.02,
     }
-    resumed = MetricsAggregator(ProgressCounters(BUDGET), 1, 1.0, 0.0)
+    resumed = MetricsAggregator(ProgressCounters(Budget(BUDGET)), 1, 1.0, 0.0)
     resumed.load_state(json.loads(json.dumps(report.state(1.0))))
     assert row_of(resumed, 2.0, env_steps=1, updates=1)["env/is_success"] == 0.02
 
 
 def test_metrics_of_targets_are_of_the_same_episodes_as_the_return() -> None:
     report = MetricsAggregator(
-        ProgressCounters(BUDGET), 1, 1.0, 0.0, targets=[ScoreMetric("env/is_success"), ScoreMetric("env/other")]
+        ProgressCounters(Budget(BUDGET)), 1, 1.0, 0.0, targets=[ScoreMetric("env/is_success"), ScoreMetric("env/other")]
     )
     record(
         report,
@@ -95,11 +96,11 @@ def test_metrics_of_targets_are_of_the_same_episodes_as_the_return() -> None:
 
 def test_for_targets_a_crashed_episode_counts_as_the_worst_so_far_also_after_resuming() -> None:
     targets = [ScoreMetric("return"), ScoreMetric("env/waiting", lower_is_better=True)]
-    before = MetricsAggregator(ProgressCounters(BUDGET), 1, 1.0, 0.0, targets)
+    before = MetricsAggregator(ProgressCounters(Budget(BUDGET)), 1, 1.0, 0.0, targets)
     record(before, [Episode(0, -200.0, 9, {"env/waiting": 50.0})])
     record(before, [Episode(0, -100.0, 9, {"env/waiting": 10.0})] * 100)
     record(before, [Episode(0, -1.0, 1, crashed=True)] * 2)
-    report = MetricsAggregator(ProgressCounters(BUDGET), 1, 1.0, 0.0, targets)
+    report = MetricsAggregator(ProgressCounters(Budget(BUDGET)), 1, 1.0, 0.0, targets)
     report.load_state(json.loads(json.dumps(before.state(1.0))))
     means = report.episode_means(10)
     assert (means.metrics, means.crashes) == (((-120.0, 10), (-18.0, 10)), 2)
@@ -110,7 +111,7 @@ def test_for_targets_a_crashed_episode_counts_as_the_worst_so_far_also_after_res
 
 def test_a_target_that_no_episode_has_is_one_warning(caplog: pytest.LogCaptureFixture) -> None:
     report = MetricsAggregator(
-        ProgressCounters(BUDGET),
+        ProgressCounters(Budget(BUDGET)),
         1,
         1.0,
         0.0,
@@ -130,7 +131,7 @@ def test_a_target_that_no_episode_has_is_one_warning(caplog: pytest.LogCaptureFi
 
 
 def test_losses_and_staleness_of_the_interval() -> None:
-    report = MetricsAggregator(ProgressCounters(BUDGET), 1, 1.0, 0.0)
+    report = MetricsAggregator(ProgressCounters(Budget(BUDGET)), 1, 1.0, 0.0)
     for staleness in (0, 3, 6):
         report.updated(STATISTICS, 1e-3)
         report.averaged(staleness)
@@ -146,7 +147,7 @@ def test_losses_and_staleness_of_the_interval() -> None:
 
 
 def test_stages_are_milliseconds_per_update() -> None:
-    report = MetricsAggregator(ProgressCounters(BUDGET), 1, 1.0, 0.0)
+    report = MetricsAggregator(ProgressCounters(Budget(BUDGET)), 1, 1.0, 0.0)
     with report.timed("learn"):
         pass
     row = row_of(report, 1.0, env_steps=1, updates=2)
@@ -155,21 +156,10 @@ def test_stages_are_milliseconds_per_update() -> None:
 
 
 def test_the_newest_episodes_are_this_nodes_share_of_the_clusters() -> None:
-    report = MetricsAggregator(ProgressCounters(BUDGET), 1, 1.0, 0.0)
+    report = MetricsAggregator(ProgressCounters(Budget(BUDGET)), 1, 1.0, 0.0)
     assert report.episode_means(25) == EpisodeMeans()
     record(report, (Episode(0, float(number), 1) for number in range(200)))
     assert report.episode_means(25) == EpisodeMeans(187.0, 25)
-
-
-def test_a_late_node_continues_the_training_time_of_the_run() -> None:
-    early, late = (MetricsAggregator(ProgressCounters(BUDGET), 1, 1.0, 0.0) for _ in range(2))
-    assert early.cluster_time_s(50.0) == 0.0, "the wait for other nodes doesn't count"
-    early.start(60.0)
-    late.load_cluster_time(early.cluster_time_s(160.0))
-    late.start(7.0)
-    late.load_cluster_time(1.0)  # A node that has fallen behind loads a peer's state again.
-    row = row_of(late, 12.0, env_steps=1, updates=1)
-    assert (row["time_s"], row["cluster_time_s"]) == (5.0, 105.0)
 
 
 def test_distance_duration_and_speed_are_missing_until_they_are_measured() -> None:
@@ -184,7 +174,7 @@ def test_distance_duration_and_speed_are_missing_until_they_are_measured() -> No
 
 @pytest.mark.parametrize(("skipped", "kept"), [(0, 3), (300, 3), (301, 0)])
 def test_the_episodes_for_a_target_outlast_a_short_absence_from_the_run(skipped: int, kept: int) -> None:
-    report = MetricsAggregator(ProgressCounters(BUDGET), frame_skip=1, interval_s=10.0, now=0.0)
+    report = MetricsAggregator(ProgressCounters(Budget(BUDGET)), frame_skip=1, interval_s=10.0, now=0.0)
     record(report, [Episode(0, 1.0, 100)] * 3)
     report.skip(skipped)
     assert report.episode_means(100).return_count == kept

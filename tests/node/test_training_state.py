@@ -19,7 +19,9 @@ from zpala.averaging.transport_threads import ProcessHooks
 from zpala.config.precedence import load_config
 from zpala.environments.wrapping.wrapper_state import decoded
 from zpala.errors import ConfigError
+from zpala.gossip.budget import Budget
 from zpala.gossip.hosts import parse_hosts
+from zpala.gossip.messages import RunTime
 from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.experience_log import open_log
@@ -37,8 +39,8 @@ from zpala.transport.topology_files import load_topology
 
 TRAINED = 7  # Every entry of a trained node has this value.
 VECTORS = {"parameters", "optimizer"}
-OF_MODEL = {*VECTORS, "optimizer_steps", "kept attribute", "marks", "reward scale", "cluster time", "returns differ"}
-OF_RUN = {*OF_MODEL, "observation scale", "version", "callbacks"}
+OF_MODEL = {*VECTORS, "optimizer_steps", "kept attribute", "marks", "reward scale", "returns differ"}
+OF_RUN = {*OF_MODEL, "observation scale", "version", "callbacks", "training time", "starting time"}
 
 
 class Node:
@@ -72,7 +74,7 @@ class Node:
         self.statistics("return_rms")["count"] = self.statistics("obs_rms")["count"] = TRAINED
         state.callbacks.state = {"Mine": [TRAINED]}
         state.report.load_state({**state.report.state(0.0), "worst": {"return": TRAINED}})
-        state.report.load_cluster_time(TRAINED)
+        state.strategy.progress.time = RunTime(TRAINED, TRAINED)
         state.report.learning_check.returns_differ = True
         return self
 
@@ -86,7 +88,8 @@ class Node:
             "marks": state.strategy.progress.learned,
             "reward scale": decoded(self.statistics("return_rms")["count"]),
             "observation scale": decoded(self.statistics("obs_rms")["count"]),
-            "cluster time": state.report.cluster_time_s(0.0),
+            "training time": state.strategy.progress.time.training_s,
+            "starting time": state.strategy.progress.time.starting_s,
             "returns differ": TRAINED if state.report.learning_check.returns_differ else 0,
             "version": state.run.history.version,
             "callbacks": state.callbacks.state.get("Mine", [0])[0],
@@ -107,7 +110,7 @@ class Node:
         with (
             closing(claim_rank(hosts, name="n0")) as claim,
             GossipConnection(
-                claim, cluster, StopConditions(100), PriorTraining(version=TRAINED), self.model, control
+                claim, cluster, StopConditions(Budget(100)), PriorTraining(version=TRAINED), self.model, control
             ) as self.state.run.connection,
         ):
             content = content_of(self.state.training, self.state.strategy.progress, self.manifest, complete=True)
@@ -175,8 +178,6 @@ HOSTILE_EXTRA_STATES = {
     "null": extra_state_of(None),
     "negative optimizer_steps": extra_state_of({"optimizer_steps": -1}),
     "huge optimizer_steps": extra_state_of({"optimizer_steps": 10**400}),
-    "NaN as time": extra_state_of({"cluster_time_s": np.nan}),
-    "text as time": extra_state_of({"cluster_time_s": "late"}),
     "wrong marks": extra_state_of({"marks": {"learned": 1, "logs": [[[0], 5]]}}),
     "a short scale": extra_state_of({"reward_scale": [1.0]}),
     "a nested scale": extra_state_of({"reward_scale": [[1], {}, None]}),

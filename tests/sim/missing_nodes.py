@@ -20,6 +20,7 @@ from multiprocessing import get_context
 import networkx
 
 from tests.sim.cluster import VirtualCluster
+from zpala.gossip.budget import Budget
 from zpala.gossip.messages import ExchangeData, TrainingStateData
 from zpala.gossip.settings import DRAIN_S, GossipSettings
 from zpala.gossip.topology import Topology
@@ -189,7 +190,7 @@ class Story:
         budget = max(node.protocol._known.total for node in nodes) + round(REST_S * rate)
         updates_before = sum(node.learner.updates for node in nodes)
         for node in nodes:
-            node.protocol._known.budget = budget
+            node.protocol._known.budget = Budget(budget)
         cluster.run(2 * REST_S + DRAIN_S, lambda: not any(node.alive for node in nodes))
         made = (sum(node.learner.updates for node in nodes) - updates_before) * cluster.steps_per_update
         # Counts are a few heartbeats old when they arrive, and every node completes its update.

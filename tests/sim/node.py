@@ -11,6 +11,7 @@ import numpy as np
 
 from tests.sim.learner import Learner
 from tests.sim.round_learner import RoundLearner
+from zpala.gossip.budget import Budget
 from zpala.gossip.events import (
     Action,
     Connect,
@@ -83,7 +84,7 @@ class SimulatedNode:
                 paced_by_updates=cluster.paced_by_updates,
             ),
             goal=StopConditions(
-                cluster.budget,
+                Budget(cluster.budget),
                 cluster.targets if cluster.target_return is None else [cluster.target_return, *cluster.targets],
             ),
             history=PriorTraining(self.learner.version),

@@ -20,6 +20,7 @@ from tests.sim.shared_folder import Checkpoint, Machine, SharedFolder
 from zpala.errors import ExitCode
 from zpala.gossip import events
 from zpala.gossip import messages as m
+from zpala.gossip.budget import Budget
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.protocol import Protocol
@@ -274,7 +275,7 @@ class Process:
         protocol = Protocol(
             NodeIdentity(self.entry.rank, self._incarnation, world.rng.randbytes(8)),
             ClusterSpec(hosts, self.client.topology(hosts), world.config.gossip, {}),
-            StopConditions(world.budget),
+            StopConditions(Budget(world.budget)),
             history,
             TransferBuffers(schema, buffers, {"parameters": np.ones(NUMEL, np.float32)}),
             rng=random.Random(world.rng.random()),

@@ -23,6 +23,7 @@ from zpala.experience.strategies.pending_steps import Batch, EncodedTransition
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.shared_replay import SharedReplay
 from zpala.experience.strategies.strategy import BatchRoundSettings, GossipLink, Strategy
+from zpala.gossip.budget import Budget
 from zpala.gossip.events import (
     ApplyAveragingDelta,
     ClusterView,
@@ -124,7 +125,7 @@ class RoundLearner(Learner):
         round_settings = training.round_settings(node.cluster.settings.exchange_timeout_s)
         log = ExperienceLogId(*node.process)
         slots = training.slots[node.rank]
-        progress = ProgressCounters(node.cluster.budget)
+        progress = ProgressCounters(Budget(node.cluster.budget))
         if training.shares_steps:
             strategy_class = SharedReplay if training.is_off_policy else SharedBatch
             return strategy_class(round_settings, log, slots, progress, self.clock)

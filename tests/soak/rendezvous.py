@@ -23,6 +23,7 @@ from zpala.averaging.connection import GossipConnection
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
+from zpala.gossip.budget import Budget
 from zpala.gossip.events import RunStepCounts
 from zpala.gossip.messages import ProcessProgress
 from zpala.gossip.protocol_arguments import ClusterSpec, PriorTraining, StopConditions
@@ -63,7 +64,7 @@ def join_run(run: Path, config: Config, options: argparse.Namespace, results: An
     connection = GossipConnection(
         client.claim,
         ClusterSpec(hosts, client.topology(hosts), config.gossip, {}),
-        StopConditions(10**9),
+        StopConditions(Budget(10**9)),
         PriorTraining(resumed=RunStepCounts(run_id=client.run_id, rank=0, incarnation=0, counts=())),
         VectorModel(torch.ones(4)),
         ProcessHooks(ThreadErrorCollector()),

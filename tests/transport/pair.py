@@ -10,6 +10,7 @@ import pytest
 
 from tests.waiting import LIMIT_S
 from zpala.gossip import events
+from zpala.gossip.budget import Budget
 from zpala.gossip.hosts import Host, HostList, parse_hosts
 from zpala.gossip.messages import ProcessProgress
 from zpala.gossip.parameter_layout import ParameterLayout
@@ -159,7 +160,7 @@ class Pair:
             protocol = Protocol(
                 NodeIdentity(rank, incarnation=time.time_ns(), run_id=bytes([rank + 1]) * 8),
                 ClusterSpec(hosts, load_topology("full", len(hosts)), gossip, self.config_fingerprint),
-                StopConditions(BUDGET),
+                StopConditions(Budget(BUDGET)),
                 PriorTraining(),
                 TransferBuffers(schema, buffers, {"parameters": state}),
                 rng=random.Random(rank),

@@ -60,7 +60,8 @@ class GossipConnection:
         hosts_file: Path | None = None,
     ) -> None:
         settings = cluster.settings
-        self.view = events.ClusterView(largest_step=history.largest_step)  # the proxy's newest summary of the cluster
+        # The proxy's newest summary of the cluster.
+        self.view = events.ClusterView(largest_step=history.largest_step, time=history.time)
         # The last view before a peer left, whose mean return still includes that peer's episodes.
         self.view_before_leave: events.ClusterView | None = None
         self.run_counts: events.RunStepCounts | None = None  # the newest run counts, for a checkpoint

@@ -23,6 +23,7 @@ from zpala.averaging.slurm_hosts import step_hosts
 from zpala.averaging.torchrun_hosts import TorchrunVariables, find_peers
 from zpala.averaging.transport_threads import ProcessHooks
 from zpala.errors import ConfigError, Error, NetworkError
+from zpala.gossip.budget import Budget
 from zpala.gossip.codec import shortened
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.magnitudes import bounded
@@ -39,7 +40,7 @@ from zpala.transport.rank_claim import RankClaim, claim_rank
 from zpala.transport.token import find_token
 from zpala.transport.topology_files import load_topology
 
-NO_END = 2**62  # a number of steps that is never reached: the training loop decides when it ends
+NO_END = 2**62  # a number of steps that is never reached
 FROZEN = "frozen"  # name of the state vector that holds the checksum of the frozen parameters
 
 # Errors name options of ``zpala node``. These are the matching arguments of ``Gossip``.
@@ -181,7 +182,7 @@ class Gossip:
             self._connection = GossipConnection(
                 claim,
                 ClusterSpec(hosts, topology, gossip_settings, config_fingerprint, shares_schedule=False),
-                StopConditions(budget=NO_END),
+                StopConditions(Budget()),
                 PriorTraining(version=optimizer_states.steps),
                 TrainingLoopModel(self._model, optimizer_states),
                 ProcessHooks(ThreadErrorCollector()),

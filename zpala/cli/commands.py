@@ -31,10 +31,10 @@ Or start all nodes with one command, here, over ssh or on Slurm:
 """
 # The help of these commands describes only the options that most people need.
 COMMON_OPTIONS = {
-    "node": "RUN.toml --peers --env --preset --algorithm --controller --total-env-steps --eval-every --topology "
-    "--name --run-dir --resume --set",
-    "launch": "RUN.toml --env --preset --algorithm --controller --total-env-steps --eval-every --nodes --peers "
-    "--slurm --ray --run-dir --resume --set",
+    "node": "RUN.toml --peers --env --preset --algorithm --controller --total-env-steps --time --eval-every "
+    "--topology --name --run-dir --resume --set",
+    "launch": "RUN.toml --env --preset --algorithm --controller --total-env-steps --time --eval-every --nodes "
+    "--peers --slurm --ray --run-dir --resume --set",
 }
 REFERENCE = "examples/docs/reference/commands.md"
 

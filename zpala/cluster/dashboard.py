@@ -9,7 +9,6 @@ import functools
 import socket
 import threading
 import time
-import tomllib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -19,6 +18,7 @@ from typing import Any
 import numpy as np
 
 from zpala.cluster.status import NodeReport, StatusPoller, metrics_of
+from zpala.config.toml_files import toml_tables
 from zpala.errors import ConfigError, NetworkError, RunDirectoryError
 from zpala.gossip.membership import Liveness
 from zpala.results.curves import (
@@ -181,7 +181,7 @@ class WatchedRun:
         """Queries the nodes for their status, and rebuilds the page's data in ``self.state``."""
         config: dict[str, Any] = {}
         if self._directory is not None:
-            config = tomllib.loads((self._directory / "config.toml").read_text(encoding="utf-8"))
+            config = toml_tables((self._directory / "config.toml").read_text(encoding="utf-8"))
         reports = self._nodes.reports()
         if self._directory is None:
             self._extend_curves(reports)
@@ -193,12 +193,13 @@ class WatchedRun:
                 edges[pair] = edges.get(pair, False) or has_averaged
         rows = {node_curve.node: _newest_metrics(node_curve) for node_curve in self.curves.curves}
         nodes = [report.metrics(rows.get(directory_name(report.host.name), {})) for report in reports]
+        budget = config.get("run", {}).get("total_env_steps")
         self.state = {
             "name": self.curves.label,
             "facts": ". ".join(filter(None, [", ".join(self.curves.facts), " ".join(self.curves.coverage())])),
             "problem": self._problems.get(self._read, ""),
-            "budget": config.get("run", {}).get("total_env_steps"),
-            **progress_of(nodes)._asdict(),
+            "budget": budget,
+            **progress_of(nodes, budget)._asdict(),
             "nodes": list(map(_node, reports, nodes, strict=True)),
             "edges": [[*pair, averaged] for pair, averaged in edges.items()],
         }

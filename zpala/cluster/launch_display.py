@@ -26,6 +26,7 @@ from rich.text import Text
 
 from zpala.cluster.plan import is_on_machines
 from zpala.cluster.status import node_table, state_text
+from zpala.config.budgets import describe_budget, doubled_budget
 from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ExitCode
 from zpala.gossip.messages import EndReason
@@ -322,7 +323,7 @@ class RunProgressDisplay:
             return Group(*self._seeds_table, Text(self._count_states()))
         progress = self.progress()
         bar = ProgressBar(1, progress.fraction, self._bar_width(), complete_style="cyan", finished_style="cyan")
-        spent = f"{100 * progress.fraction:.0f} % of {self._config.run.total_env_steps:,} env_steps"
+        spent = f"{100 * progress.fraction:.0f} % of {describe_budget(self._config.run.budget)}"
         if left := self._time_left(progress):
             spent += f", {left}"
         result = progress.return_text
@@ -417,8 +418,7 @@ class RunProgressDisplay:
         if status in FINISHED_CODES or any(node.state is DisplayState.FINISHED for node in nodes):
             lines = describe_next_commands(zpala_executable(), self._config, self._run, has_best=has_best)
             if status == ExitCode.TARGET_MISSED:
-                budget = 2 * self._config.run.total_env_steps
-                lines.append(f"continue: {resume} --total-env-steps {budget}")
+                lines.append(f"continue: {resume} {doubled_budget(self._config.run.budget)}")
             return lines
         lines = []
         if status == ExitCode.ENVIRONMENT and self._file_was_missing and is_on_machines(self._run):

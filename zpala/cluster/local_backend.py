@@ -26,6 +26,7 @@ from zpala.runs.directory import node_path
 from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.process_status import ProcessStatus, read_process_facts
 from zpala.system.child_process import ChildProcess, run_command
+from zpala.system.command_start import STARTED_VARIABLE, command_started_at
 from zpala.system.output_rate_limit import PIPE_BYTES, OutputRateLimiter
 
 if TYPE_CHECKING:
@@ -56,6 +57,7 @@ class LocalBackend:
             port = config.node.probe_port + host.rank
             self._arguments += ["--set", f"node.probe_port={port}"]
         self._resume = resume
+        self._variables = {FOLLOWED_VARIABLE: "1", STARTED_VARIABLE: str(command_started_at())}
         self._lock = threading.Lock()  # Another thread may call ``close`` while the process starts or ends.
         self._process: ChildProcess | None = None
         self._ended = ObservedNodeStatus()
@@ -99,12 +101,13 @@ class LocalBackend:
                 start_method=preload_nodes(),
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.PIPE,
-                variables={FOLLOWED_VARIABLE: "1"},
+                variables=self._variables,
                 grace_s=self._stop_s,
             )
         except OSError as error:
             raise Error(f"can't start its process ({error}). Start fewer nodes.") from None
         self._resume = True
+        self._variables.pop(STARTED_VARIABLE, None)  # A restarted process counts only its own start.
         self._reader = threading.Thread(target=self._read, args=[self._process.stderr], daemon=True)
         self._reader.start()
 

@@ -26,6 +26,7 @@ from zpala.cluster.reconciler import ObservedNodeStatus
 from zpala.cluster.remote.backend import SshBackend
 from zpala.cluster.slurm.rendezvous_backends import RendezvousBackends
 from zpala.cluster.status_query_backend import StatusQueryBackend
+from zpala.config.budgets import format_duration
 from zpala.errors import RunDirectoryError, describe_status
 from zpala.gossip.hosts import Host, HostList
 from zpala.gossip.membership import WARM_UPDATES, Liveness
@@ -275,6 +276,8 @@ def _cells(report: NodeReport, names: Mapping[int, str]) -> dict[str, str]:
     if status is not None or report.last_row:
         cells["env_steps" if report.last_row else "env_steps since start"] = f"{progress.own_env_steps:,}"
         cells |= progress.texts() | {"SPS": ""}  # A status reply has no speed.
+    if status is not None and progress.seconds_left is not None:
+        cells["time left"] = format_duration(progress.seconds_left)
     if status is not None and report.host.address:  # Otherwise the status comes from a file.
         unheard = [peer.rank for peer in remaining_peers(status) if peer.liveness != Liveness.ALIVE]
         cells["not heard"] = ", ".join(names.get(rank, str(rank)) for rank in unheard)
@@ -304,12 +307,15 @@ def metrics_of(status: Status) -> dict[str, float]:
     """Converts a node's status reply to a row of metrics, with the keys of metrics.jsonl."""
     progress = status.reported_state.progress
     peers = [peer for peer in status.peers if peer.liveness in (Liveness.ALIVE, Liveness.SUSPECT)]
-    return {
+    metrics = {
         **returns_of(status.returns),
         "env_steps": progress.env_steps,
         "gossip/averaged": sum(peer.averaged for peer in peers),
         "gossip/live": len(peers),
     }
+    if status.time_left_s is not None:
+        metrics |= {"cluster_time_s": status.reported_state.time.training_s, "time_left_s": status.time_left_s}
+    return metrics
 
 
 def remaining_peers(status: Status) -> list[PeerStatusEntry]:
@@ -335,6 +341,8 @@ def _json_fields(report: NodeReport) -> Mapping[str, object]:
     if status is not None or report.last_row:
         progress = progress_of([report.metrics()])
         facts |= {"env_steps": progress.own_env_steps, "return": progress.training_return}
+        if progress.seconds_left is not None:
+            facts["time_left_s"] = round(progress.seconds_left, 1)
         facts["crashed_share"] = progress.crashed_share or 0.0
     if status is not None:
         reported_state = status.reported_state

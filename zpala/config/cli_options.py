@@ -44,6 +44,7 @@ OPTIONS: Mapping[str, Option] = {
     "network_args": Option("--network-arg", "KEY=VALUE", "network.args"),
     "freeze": Option("--freeze", "NAME", "network.freeze"),
     "total_env_steps": Option("--total-env-steps", "N", "run.total_env_steps"),
+    "time": Option("--time", "DURATION", "run.time"),
     "target_return": Option("--target-return", "X", "run.target_return"),
     "target": Option("--target", "NAME>=X", "run.target"),
     "eval_every": Option("--eval-every", "N", "run.eval_every"),

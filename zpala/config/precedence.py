@@ -63,6 +63,9 @@ def load_config(
     sources = [command_line_source(overrides)]
     if run_file is not None:
         sources.append(run_file if isinstance(run_file, SettingsSource) else file_source(run_file))
+    given = ChainMap(*(dict(source.values) for source in sources))
+    if given.get("run.time") is not None and "run.total_env_steps" not in given:
+        sources.append(SettingsSource("the default with a budget in time", {"run.total_env_steps": None}, {}))
     if _is_plain_atari(sources):
         task_preset = IMAGE_PRESET
     is_chosen_by_task = task_preset is not None and not any("preset" in source.values for source in sources)

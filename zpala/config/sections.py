@@ -17,9 +17,11 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
 
+from zpala.config.budgets import format_duration, parse_duration
 from zpala.config.score_metrics import RETURN, MetricTarget, ScoreMetric, parse_bound, parse_measure, parse_target
 from zpala.config.toml_files import toml_document, toml_source, toml_tables
 from zpala.environments.settings import EnvironmentConfig
+from zpala.gossip.budget import Budget
 from zpala.gossip.hosts import NODE_ENVS_MAX
 from zpala.gossip.messages import METRICS_MAX
 from zpala.gossip.settings import GossipSettings
@@ -54,11 +56,15 @@ class RunConfig(Section):
     seed: int = Field(
         1, ge=0, lt=2**31, description="Root seed. Nodes, actors and environments derive their seeds from it."
     )
-    total_env_steps: int = Field(
+    total_env_steps: int | None = Field(
         1_000_000,
         ge=1,
         description="Budget of all nodes together, in env_steps (agent decisions, not frames). "
         "The last rollouts may exceed it.",
+    )
+    time: Annotated[str, BeforeValidator(lambda value: format_duration(parse_duration(value)))] | None = Field(
+        None,
+        description="Budget in time, such as 10m. It replaces the default env_steps.",
     )
     target_return: float | None = Field(
         None, description="Stop when the mean raw return of the cluster's last 100 episodes reaches this value."
@@ -167,6 +173,14 @@ class RunConfig(Section):
         return tuple(map(absolute_file, callbacks))
 
     @model_validator(mode="after")
+    def _check_budget(self) -> RunConfig:
+        if self.total_env_steps is None and self.time is None:
+            raise ValueError("a run needs a budget. Set total_env_steps or time")
+        if self.deterministic and self.time is not None:
+            raise ValueError("a deterministic run can't follow a time, because speeds vary. Give only total_env_steps")
+        return self
+
+    @model_validator(mode="after")
     def _check_evaluation(self) -> RunConfig:
         for name in ("eval_patience", "eval_args", "best_by"):
             default = RunConfig.model_fields[name].get_default(call_default_factory=True)
@@ -208,6 +222,10 @@ class RunConfig(Section):
     def _sort_targets(cls, target: dict[str, float | str | None]) -> dict[str, float | str | None]:
         """Drops the targets that are None, and gives the rest the same order on all machines."""
         return {name: value for name, value in sorted(target.items()) if value is not None}
+
+    @property
+    def budget(self) -> Budget:
+        return Budget(self.total_env_steps, None if self.time is None else parse_duration(self.time))
 
     @property
     def measure(self) -> ScoreMetric:

@@ -19,7 +19,7 @@ from zpala.gossip import messages as m
 from zpala.gossip.messages import TEXT_MAX_BYTES
 
 MAGIC = b"ZPA1"
-VERSION = 20  # Increase it when a message or a field is added, removed or changed.
+VERSION = 21  # Increase it when a message or a field is added, removed or changed.
 HEADER_BYTES = len(MAGIC) + 2
 # The largest "up" frame, in bytes. The ROUTER's maxmsgsize is 33 bytes more, which CURVE adds.
 UP_MAX = 28_672

@@ -28,6 +28,7 @@ from typing import Literal, NamedTuple
 from zpala.gossip.messages import (
     NO_MAGNITUDES,
     NO_STANDING,
+    NO_TIME,
     RETURNS,
     UNDECIDED,
     Absence,
@@ -37,6 +38,7 @@ from zpala.gossip.messages import (
     ExperienceLogId,
     Magnitudes,
     ProcessProgress,
+    RunTime,
     UpMessage,
     Verdict,
 )
@@ -124,6 +126,7 @@ class ClusterView:
     averaged: int = 0  # the number of live neighbours with a recent exchange
     other_env_steps: int = 0  # the cluster's env_steps without this process's, which the learner knows exactly
     cluster_rate: float = 0.0  # the env_steps per second of all live nodes together
+    time: RunTime = NO_TIME
     phase: str = ""
     exchanges: int = 0
     unconfirmed: int = 0  # the number of aborted exchanges in which only the peer may have applied its delta

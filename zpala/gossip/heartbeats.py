@@ -22,6 +22,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from zpala.gossip.absences import Absences
+from zpala.gossip.budget import Budget
 from zpala.gossip.episode_statistics import ClusterEpisodeMeans
 from zpala.gossip.events import ClusterView, RunStepCounts
 from zpala.gossip.exchange import ExchangeCoordinator
@@ -67,7 +68,7 @@ class ProcessTable:
     """
 
     def __init__(
-        self, node: LocalNodeState, detector: FailureDetector, budget: int, resumed: RunStepCounts | None
+        self, node: LocalNodeState, detector: FailureDetector, budget: Budget, resumed: RunStepCounts | None
     ) -> None:
         self.budget = budget
         self.decision = UNDECIDED
@@ -93,6 +94,11 @@ class ProcessTable:
     def has_predecessor(self) -> bool:
         """Whether an earlier process of this rank has trained in this run."""
         return self._processes[self._node.rank].entry.total_env_steps > self._own_env_steps
+
+    @property
+    def fraction(self) -> float:
+        """The share of its budget that the run has used."""
+        return self.budget.fraction(self.total, self._node.time)
 
     def follow_run(self) -> None:
         """Resets the process table if this node's run id has changed.
@@ -319,7 +325,7 @@ class Heartbeats:
     def send(self, now: float) -> None:
         node = self._node
         known = self._known
-        near_end = node.active and known.budget - known.total < END_IS_NEAR_S * known.rate(now)
+        near_end = node.active and known.budget.expected_s(known.total, node.time, known.rate(now)) < END_IS_NEAR_S
         heartbeat_s = node.settings.heartbeat_s
         self.due_at = now + (min(NEAR_END_S, heartbeat_s) if near_end else heartbeat_s)
         self.announced = node.announcement
@@ -388,6 +394,7 @@ class Heartbeats:
             averaged=len(averaged),
             other_env_steps=known.total - node.progress.env_steps,
             cluster_rate=known.rate(now),
+            time=node.time,
             phase=str(node.phase),
             exchanges=counters["applied"],
             unconfirmed=counters["unconfirmed"],

@@ -306,6 +306,7 @@ class LocalNodeState:
     first_version: int = 0  # the version with which this process began to train
     published_version: int | None = None  # the version of the learner's last snapshot
     progress: m.ProcessProgress = m.NO_PROGRESS
+    time: m.RunTime = m.NO_TIME  # Only ``run_clock`` changes it.
     standing: m.Standing = m.NO_STANDING  # Only ``plausibility`` changes it.
     donor_return: float = m.UNKNOWN_RETURN  # the ``model_return`` of the last peer whose state this node has loaded
     copied_at: float = -math.inf
@@ -401,6 +402,7 @@ class LocalNodeState:
             progress=self.progress,
             finish_reason=self.finish_reason,
             standing=self.standing,
+            time=self.time,
         )
 
     @property

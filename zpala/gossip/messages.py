@@ -96,6 +96,7 @@ Part = Annotated[int, Field(ge=0, lt=16)]  # The index of one vector of a node's
 SlotCount = Annotated[int, Field(ge=0, le=2**20)]  # A number of environments or agents.
 Episodes = Annotated[int, Field(ge=0, le=RETURNS)]
 Finite = Annotated[float, Field(allow_inf_nan=False)]
+Seconds = Annotated[float, Field(ge=0.0, allow_inf_nan=False)]
 MAGNITUDE_MAX = 1e30  # Larger magnitudes, and those that are not finite, are reported as this value.
 UNKNOWN_RETURN = -MAGNITUDE_MAX  # The return of a model without episodes ranks below all others.
 Magnitude = Annotated[float, Field(ge=0.0, le=MAGNITUDE_MAX)]
@@ -167,6 +168,16 @@ class ProcessProgress(NamedTuple):
 
 
 NO_PROGRESS = ProcessProgress()
+
+
+class RunTime(NamedTuple):
+    """The seconds that a run has used, over all its resumes; see ``run_clock``."""
+
+    training_s: Seconds = 0.0
+    starting_s: Seconds = 0.0  # Only a run with a budget in time counts its starts.
+
+
+NO_TIME = RunTime()
 
 
 class Magnitudes(NamedTuple):
@@ -319,6 +330,7 @@ class ReportedState:
     progress: ProcessProgress = NO_PROGRESS
     finish_reason: Annotated[Word, AfterValidator(_check_finish_reason)] = ""
     standing: Standing = NO_STANDING
+    time: RunTime = NO_TIME
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -563,6 +575,7 @@ class Status:
     verdicts: Annotated[
         tuple[tuple[Rank, Verdict], ...], Field(max_length=ENTRIES_SENT_MAX)
     ] = ()  # see ``ClusterView``
+    time_left_s: Seconds | None = None  # the rest of the run's budget in time, if it has one
 
 
 UpMessage = (

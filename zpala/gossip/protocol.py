@@ -44,6 +44,7 @@ from zpala.gossip.partners import ExchangeQuota, OfferRateLimit, PartnerSelector
 from zpala.gossip.phases import ENDED, EXITING, FINAL, LEARNING, Phase, PhaseTrigger
 from zpala.gossip.plausibility import Plausibility
 from zpala.gossip.protocol_arguments import ClusterSpec, NodeIdentity, PriorTraining, StopConditions, TransferBuffers
+from zpala.gossip.run_clock import RunClock
 from zpala.gossip.session_handshake import SessionHandshakes
 from zpala.gossip.shutdown import Shutdown
 from zpala.gossip.snapshots import BufferPool, ShadowParameters
@@ -115,10 +116,19 @@ class Protocol:
         self._plausibility = Plausibility(node, detector, history, shares_schedule=cluster.shares_schedule)
         self._exchanges = ExchangeCoordinator(node, memory.schema, self._pool, self._shadow)
         known = self._known = ProcessTable(node, detector, goal.budget, history.resumed)
+        self._clock = RunClock(node, goal, history.time)
         self._joiner = Joiner(node, memory.state_parts, memory.extra_bytes_max)
         self._donor = Donor(node, memory.state_parts, known)
         self._startup = Startup(
-            node, known, self._joiner, self._donor, absences, identity.run_id, history, cluster.start_limit_s
+            node,
+            known,
+            self._clock,
+            self._joiner,
+            self._donor,
+            absences,
+            identity.run_id,
+            history,
+            cluster.start_limit_s,
         )
         self._sessions = SessionHandshakes(node, cluster, self._exchanges, self._startup, absences)
         self._overlay_repair = OverlayRepair(
@@ -167,6 +177,7 @@ class Protocol:
         shown = [peer for peer in node.members if peer.live or peer.rank in usual]
         peers = [m.PeerStatusEntry(peer.rank, peer.liveness, node.averaged_with(peer, now)) for peer in shown]
         env_steps = max(node.progress.env_steps, self._env_steps_made)
+        time_left_s = self._known.budget.time_left_s(node.time)
         return m.Status(
             node=node.host.name,
             rank=node.rank,
@@ -178,6 +189,7 @@ class Protocol:
             absences=self._absences.current(now),
             returns=self._returns,
             verdicts=tuple(self._plausibility.verdicts)[: m.ENTRIES_SENT_MAX],
+            time_left_s=time_left_s if node.committed and math.isfinite(time_left_s) else None,
         )
 
     def metrics(self) -> Counter[str]:
@@ -230,6 +242,7 @@ class Protocol:
         if gap > node.settings.dead_s:
             self._met_at = now
         self._now = now
+        self._clock.advance(gap)
         if node.phase is Phase.HALTED:
             return False
         if self._detector.detect_pause(gap, now):
@@ -484,6 +497,7 @@ class Protocol:
         if member.progress_at == now:
             member.progress_at_update = self._node.progress.updates
         self._known.record_heartbeat(member.entry, member.run_id, now)
+        self._clock.merge(member)
         self._shutdown.check_finish(now)
 
     def on_bad_frame(self, rank: int | None, link: bytes | None, error: Exception, now: float) -> list[Action]:

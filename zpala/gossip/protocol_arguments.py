@@ -3,9 +3,10 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from zpala.gossip.budget import Budget
 from zpala.gossip.events import INHERITED, RunStepCounts
 from zpala.gossip.hosts import HostList
-from zpala.gossip.messages import NO_MAGNITUDES, Magnitudes
+from zpala.gossip.messages import NO_MAGNITUDES, NO_TIME, Magnitudes, RunTime
 from zpala.gossip.parameter_layout import ParameterLayout
 from zpala.gossip.settings import GossipSettings
 from zpala.gossip.snapshots import Vector
@@ -49,12 +50,13 @@ class ClusterSpec:
 
 @dataclass(frozen=True, slots=True)
 class StopConditions:
-    """The conditions that end a run: a total of environment steps, or thresholds for metrics."""
+    """The conditions that end a run: its budget, or thresholds for metrics."""
 
-    budget: int
+    budget: Budget
     # One threshold for each of ``EpisodeMeans.metrics``. The run ends when every metric's mean over
     # the cluster's last 100 episodes is at least its threshold.
     targets: Sequence[float] = ()
+    command_started_at: float | None = None  # If this node starts the run, a budget in time counts from then.
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +72,7 @@ class PriorTraining:
     starts_anew: bool = False
     magnitudes: Magnitudes = NO_MAGNITUDES  # the sizes of a trained model, to compare it with the others' checkpoints
     largest_step: float = 0.0  # the largest plausible ``Magnitudes.step`` of the run so far
+    time: RunTime = NO_TIME
     is_disputed: bool = False  # whether the model has trained apart, because it was unlike its peers
 
     def may_join(self, run_id: bytes) -> bool:

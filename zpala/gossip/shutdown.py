@@ -24,7 +24,7 @@ STOP_S = 1.0  # The time that a leaving node has to complete its current exchang
 
 
 class Shutdown:
-    """Ends the run at its budget of env_steps or its metric thresholds, and makes this node leave gracefully."""
+    """Ends the run at its budget or its metric thresholds, and makes this node leave gracefully."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class Shutdown:
         self._stop_reason = ""
 
     def check_finish(self, now: float) -> None:
-        """Ends the run if its budget of env_steps or its metric thresholds are reached, or a peer has finished.
+        """Ends the run if its budget or its metric thresholds are reached, or a peer has finished.
 
         Computing the metrics' means is too costly for every event, so this runs only when progress is reported.
         """
@@ -54,7 +54,7 @@ class Shutdown:
         if not node.committed or node.finish_reason:
             return
         reasons = [peer.reported_state.finish_reason for peer in node.live() if peer.reported_state.finish_reason]
-        if self._known.total >= self._known.budget:
+        if self._known.fraction >= 1.0:
             reasons.append(EndReason.BUDGET)
         elif self._targets_reached(now):
             reasons.append(EndReason.TARGET)

@@ -25,6 +25,7 @@ from zpala.gossip.membership import LocalNodeState, Member
 from zpala.gossip.messages import ABSENCES_MAX, ProcessEntry, TrainingStateData, VerdictState
 from zpala.gossip.phases import ACTIVE, COPYING, LEARNING, Phase, PhaseTrigger
 from zpala.gossip.protocol_arguments import PriorTraining
+from zpala.gossip.run_clock import RunClock
 from zpala.gossip.state_transfer import Donor, Joiner
 
 # A node looks for a running cluster for at least this time, unless all nodes are connected.
@@ -63,6 +64,7 @@ class Startup:
         self,
         node: LocalNodeState,
         known: ProcessTable,
+        clock: RunClock,
         joiner: Joiner,
         donor: Donor,
         absences: Absences,
@@ -73,6 +75,7 @@ class Startup:
         self._node = node
         self._settings = node.settings
         self._known = known
+        self._clock = clock
         self._joiner = joiner
         self._donor = donor
         self._absences = absences
@@ -132,6 +135,7 @@ class Startup:
         elif run_id:
             node.out.log("info", f"joining run {run_id.hex()}")
             node.run_id = run_id
+            self._clock.join_run()
             self._saw_start = not any(peer.updates for peer in peers)
             node.fire(PhaseTrigger.RUN_FOUND, now)
         elif self._lost_run_id and (reason := self._finish_reason_of(self._lost_run_id)):
@@ -227,6 +231,7 @@ class Startup:
             self._donor.withdraw()  # The capture was requested before this node began to rejoin.
         elif self._node.fire(PhaseTrigger.RUN_STARTED, now):
             self._node.run_id = self._own_run_id
+            self._clock.start_run(now)
             self._node.version = self._node.first_version = version
             self._node.out.learner(StartTraining())
 
@@ -242,7 +247,7 @@ class Startup:
             return  # The faulty neighbours will be repaired, or will leave and get substitutes.
         if not self._finish_reason_of(node.run_id):
             node.out.log("warning", "no other node of the run is connected any more: waiting again")
-        has_just_begun = self._saw_start and self._known.total <= RESTART_SHARE_MAX * self._known.budget
+        has_just_begun = self._saw_start and self._known.fraction <= RESTART_SHARE_MAX
         self._may_replace_lost_run = has_just_begun or node.run_id == self._own_run_id
         self._lost_run_id = node.run_id
         self._joiner.reset()
@@ -324,6 +329,7 @@ class Startup:
             return False
         node.out.log("info", f"two runs have begun at the same time: joining {run}")
         node.run_id = bytes.fromhex(run)
+        self._clock.join_run()
         self.rejoin(None, now)
         return True
 

@@ -69,6 +69,7 @@ from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.manifest import add_revision, continuing_run, newest_manifest
 from zpala.runs.metrics_log import MetricsLog
 from zpala.runs.wandb_upload import WandbUpload
+from zpala.system.command_start import command_started_at
 from zpala.system.logging_setup import DETAIL, restore_loggers
 from zpala.system.signals import SAME_SIGNAL_S
 from zpala.system.threads import ThreadErrorCollector
@@ -259,6 +260,7 @@ class Node:
 
     def _build_loop(self) -> None:
         self._gossip = _gossip_settings(self._setup)
+        self._resumed_time = self._progress.time
         self._connection = self._run.connection = self._build_connection()
         self._callbacks.connect(self._connection, lambda args: self._pool.set_args(args))
         self._link = NodeGossipLink(self._connection, self._log, self._updates)
@@ -289,7 +291,7 @@ class Node:
             connection=self._connection,
             log=self._log,
             pool=lambda: self._pool,
-            episode_length_check=EpisodeLengthCheck(run.total_env_steps, setup.preflight.time_limit),
+            episode_length_check=EpisodeLengthCheck(self._progress, setup.preflight.time_limit),
             evaluations=self._evaluations,
             callbacks=self._callbacks,
             metrics=self._metrics,
@@ -319,8 +321,8 @@ class Node:
                 self._log.store if self._strategy.SHARES_STEPS else None,
                 paced_by_updates=batch_grows(config),
             ),
-            StopConditions(config.run.total_env_steps, targets),
-            replace(self._run.history, starts_anew=setup.starts_anew),
+            StopConditions(config.run.budget, targets, command_started_at()),
+            replace(self._run.history, starts_anew=setup.starts_anew, time=self._resumed_time),
             model,
             ProcessHooks(self._supervisor, self._setup.interrupted, terminate),
             hosts_file=setup.peers.file,
@@ -557,10 +559,12 @@ class Node:
         has_missed_end = self._connection.drained == END_MISSED
         verdict = self._connection.view.verdict
         self._evaluations.judged(verdict, has_unusual_rewards=self._connection.view.has_unusual_rewards)
-        if has_progress and not has_missed_end:
+        if (has_progress or self._has_run_out_of_time()) and not has_missed_end:
             saver.finish(reason, is_suspected=verdict.is_faulty)
             if not saver.failed and not verdict.is_faulty:
                 self._call_back(self._callbacks.call, "on_checkpoint", saver.last)
+        if reason is EndReason.BUDGET and not (self._progress.cluster_env_steps or has_missed_end):
+            _log.warning("the time ran out before the first update, so the agent is untrained. Increase --time")
         self._collector.log_last_steps()
         self._call_back(self._callbacks.call, "on_run_end", reason.value)
         self._setup.probe.finished()
@@ -589,6 +593,12 @@ class Node:
         elif shutdown.exit_code in FINISHED_CODES and not has_missed_end and not verdict.is_faulty:
             has_best = bool(describe_best(self._directory.path.parent.parent, self._config.run))
             self._console.next_commands(self._config, self._setup.run, shutdown.exit_code, has_best=has_best)
+
+    def _has_run_out_of_time(self) -> bool:
+        """Returns whether this process has used the last seconds of a trained run, even if no update fit into them."""
+        progress = self._progress
+        had_time_left = progress.budget.time_left_s(self._resumed_time) > 0
+        return had_time_left and not progress.budget.time_left_s(progress.time) and progress.cluster_env_steps > 0
 
     def _call_back(self, call: Callable[..., None], *arguments: object) -> None:
         """Runs the user's callbacks at the end of training, unless training never started.

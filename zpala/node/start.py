@@ -116,7 +116,7 @@ def _run_with_rendezvous(config: Config, run: Path, resume: ResumeMode, environ:
         rendezvous_client = ThreadedRendezvousClient(run, config, environ)
     except RunIsFinished:
         print_result(
-            f"{run}: this run has finished. A larger --total-env-steps, or another stop condition, trains it further."
+            f"{run}: this run has finished. A larger --total-env-steps or --time, or another target, trains it further."
         )
         return ExitCode.FINISHED
     exit_code: int = ExitCode.UNEXPECTED

@@ -54,7 +54,7 @@ from safetensors.numpy import load_file, save, save_file
 
 from zpala.config.score_metrics import RETURN, ScoreMetric, parse_measure
 from zpala.errors import RunDirectoryError
-from zpala.gossip.messages import FINISH_REASONS
+from zpala.gossip.messages import FINISH_REASONS, RunTime, Seconds
 from zpala.runs.directory import FORMAT_VERSION, REPLAY_FILE, check_format
 from zpala.runs.migrations import is_retracted
 from zpala.runs.model_ranking import best_of
@@ -66,7 +66,7 @@ FINAL = "final"
 BEST = "best"
 SUSPECTED = "suspected"
 EVALUATION = "evaluation.json"  # the output of ``zpala eval --json``, beside the evaluated model
-ARCHIVED = rf"({FINAL}|{BEST}|{SUSPECTED})-[0-9]{{1,19}}(-[0-9]{{1,6}})?"  # the pattern of the names in the archive
+ARCHIVED = rf"({FINAL}|{BEST}|{SUSPECTED})-[0-9]{{1,19}}s?(-[0-9]{{1,6}})?"  # the pattern of the names in the archive
 _NEXT_BEST = "next_best"  # holds the best model while the folder ``BEST`` is rewritten
 _OWN_FOLDERS = rf"[0-9]+|{FINAL}|{BEST}|{_NEXT_BEST}|{ARCHIVED}"
 _UNFINISHED = "checksums.unfinished"  # the name of checksums.json while a checkpoint is written or removed
@@ -113,7 +113,10 @@ class CheckpointSummary(BaseModel, strict=True, frozen=True):
     env_steps: _Count = 0
     cluster_env_steps: _Count = 0  # It orders checkpoints, because the machines' clocks differ.
     updates: _Count = 0
-    budget: _Count = 0  # ``run.total_env_steps``
+    cluster_time_s: Seconds = 0.0
+    cluster_start_s: Seconds = 0.0
+    budget: _Count = 0  # ``run.total_env_steps``, or 0 without it
+    budget_s: _Count = 0  # ``run.time`` in seconds, or 0 without it
     finish_reason: str = ""
     verdict: str = ""  # the ``VerdictState`` of the node when it saved
     task: str | None = None  # see ``Manifest.task``
@@ -121,6 +124,10 @@ class CheckpointSummary(BaseModel, strict=True, frozen=True):
     best_by: str = str(ScoreMetric(RETURN))
     report: Report = Report()
     run: Run = Run()
+
+    @property
+    def time(self) -> RunTime:
+        return RunTime(self.cluster_time_s, self.cluster_start_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,13 +255,14 @@ class CheckpointFolder:
     def _archive_finished(self) -> None:
         """Copies the checkpoint "final" to final-N if its run has finished.
 
-        N is ``run.total_env_steps``, so the name is the same on all nodes.
+        N is the budget, such as 1000000 or 600s, so the name is the same on all nodes.
         """
         state = _read_summary(self._path / FINAL)
         if state is not None and state.finish_reason in FINISH_REASONS:
-            self._archive(self._path / FINAL, state.budget, "the model of the finished run")
+            budget = f"{state.budget_s}s" if state.budget_s else state.budget
+            self._archive(self._path / FINAL, budget, "the model of the finished run")
 
-    def _archive(self, source: Path, number: int, description: str) -> None:
+    def _archive(self, source: Path, number: int | str, description: str) -> None:
         """Copies the checkpoint ``source`` to the permanent folder best-``number`` or final-``number``.
 
         The replay buffer is left out. Nothing is copied if such a folder has the same model already.

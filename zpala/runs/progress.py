@@ -84,7 +84,7 @@ class Progress(NamedTuple):
 def progress_of(nodes: Sequence[NodeMetrics], budget: int | None = None) -> Progress:
     """Returns the progress of the run of ``nodes``. A single node gives its own speed and peers.
 
-    ``budget`` is the run's total env_steps.
+    ``budget`` is the run's total env_steps. The nodes themselves report how much of a budget in time is left.
     """
 
     def total(name: str, combine: Callable[[list[float]], float], among: Sequence[NodeMetrics]) -> float | None:
@@ -99,13 +99,20 @@ def progress_of(nodes: Sequence[NodeMetrics], budget: int | None = None) -> Prog
     env_steps = max(own_env_steps, int(total("cluster_env_steps", max, nodes) or 0))
     steps_left = budget - env_steps if budget else 0
     rate = total("charts/cluster_SPS", max, live) or 0
+    fractions = [env_steps / budget if budget else 0.0]
+    estimates_s = [steps_left / rate] if 0 < steps_left <= 1e9 * rate else []
+    newest = max((numbers_of(node.row) for node in nodes), key=lambda row: row.get("cluster_time_s", 0), default={})
+    if "time_left_s" in newest:
+        fractions.append(newest.get("progress", 0.0))
+        if live and 0 < newest["time_left_s"] <= 1e9:
+            estimates_s.append(newest["time_left_s"])
     # Each node logs its own estimate of the run's return.
     mean_return, crashed_share = OF_NODE if total(OF_RUN[0], max, current) is None else OF_RUN
     return Progress(
         env_steps=env_steps,
         own_env_steps=own_env_steps,
-        fraction=min(env_steps / budget, 1.0) if budget else 0.0,  # The last updates may exceed the budget.
-        seconds_left=steps_left / rate if 0 < steps_left <= 1e9 * rate else None,
+        fraction=min(max(fractions), 1.0),  # The last updates may exceed the budget.
+        seconds_left=min(estimates_s, default=None),
         sps=total("charts/SPS", sum, live + finished),
         training_return=total(mean_return, fmean, current),
         crashed_share=total(crashed_share, fmean, current),

@@ -6,9 +6,10 @@
 It needs Linux and two idle cores, for about two hours per game. It installs the other libraries into
 ~/.cache/zpala-race, which takes 18 GB with a CUDA build of PyTorch. They are made for GPUs, and get none here.
 
-Each contestant runs alone, and its clock starts before its first process. zpala has its defaults. The others have their
-published Atari settings, which each file with_LIBRARY.py cites, and their schedules end with the clock. A speed trial
-first chooses their numbers of workers and threads. Each may finish its current iteration, which takes up to about 10 s.
+Each contestant runs alone, and its clock starts before its first process. zpala has its defaults and --time. The
+others have their published Atari settings, which each file with_LIBRARY.py cites, and their schedules also end with the
+clock. A speed trial first chooses their numbers of workers and threads. Each may finish its current iteration, which
+takes up to about 10 s.
 
 All play with sticky actions (0.25), a frame skip of 4 and the minimal action set. A game ends after 30 minutes of play,
 or after 5 without a reward or a lost life. Each library keeps its own preprocessing. After the clock has stopped, each

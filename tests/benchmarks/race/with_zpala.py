@@ -1,67 +1,74 @@
-"""Races with ``zpala launch`` and its defaults.
+"""Races with ``zpala launch --time`` and its defaults.
 
-zpala has no time limit, so a callback stops it. Its learning rate keeps the schedule of the default budget, and has
-hardly fallen by then. Checkpoints serve as snapshots, and are evaluated after the clock has stopped.
+The first node's metrics give the times of updates and the training curve. That curve is a mean of the last 100 games,
+so it lags behind. Checkpoints serve as snapshots, and are evaluated after the clock has stopped.
 """
 
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import zpala
 from tests.benchmarks.race.job import current_job
-from tests.benchmarks.results import Result, append_result, read_results
-from zpala.callback import FinishedEpisode
+from zpala.runs.log_tailing import NodeLogTailer
 
 JOB = current_job()
-CHECKPOINTS = Path(JOB.folder, "checkpoints.jsonl")
+RUN = Path(JOB.folder, "run")
+NODE = RUN / "nodes/n0"  # If zpala has planned several nodes, one of them stands for all.
 CHECKPOINT_COUNT = 90
-STOP_LIMIT_S = 300.0
+POLL_S = 0.5
 # The checkpoints nearest to these shares of the time are evaluated: after 0.5 to 10 of 15 minutes.
 SNAPSHOT_SHARES = [minutes / 15 for minutes in (0.5, 0.83, 1.17, 1.5, 2, 2.5, 3, 4, 5, 7, 10)]
 SNAPSHOT_EPISODES = 16  # Sixteen games run at once.
 
 
-class Clock(zpala.Callback):
-    def on_episode(self, episode: FinishedEpisode) -> None:
-        """Notes a game up to one game's duration after its end, because zpala passes them on in the order of starts."""
-        JOB.note_game(episode.return_)
+def train() -> None:
+    """Runs zpala for the rest of the time, and notes its progress."""
+    command = [sys.executable, "-m", "zpala", "launch", "--env", f"ALE/{JOB.game}-v5", "--seed", str(JOB.seed)]
+    command += ["--run-dir", str(RUN), "--time", f"{max(1, int(JOB.limit_s - JOB.seconds()))}s"]
+    command += ["--set", f"run.checkpoint_interval_s={JOB.limit_s / CHECKPOINT_COUNT}"]
+    command += ["--set", f"run.checkpoint_limit={2 * CHECKPOINT_COUNT}"]
+    tailer = NodeLogTailer(NODE)
+    noted_updates = 0
+    with subprocess.Popen(command) as launcher:
+        while launcher.returncode is None:
+            time.sleep(POLL_S)
+            launcher.poll()
+            for row in tailer.take_rows():
+                for _ in range(noted_updates, row["updates"]):
+                    JOB.note_update()
+                noted_updates = row["updates"]
+                if "charts/cluster_return" in row:
+                    JOB.note_game(row["charts/cluster_return"])
+    if launcher.returncode:
+        raise subprocess.CalledProcessError(launcher.returncode, command)
 
-    def on_update(self) -> None:
-        JOB.note_update()
-        if not JOB.time_left():
-            self.stop()
 
-    def on_checkpoint(self, path: Path) -> None:
-        append_result(CHECKPOINTS, {"seconds": JOB.seconds(), "path": str(path)})
+def written_at_s(checkpoint: Path) -> float:
+    """Returns the time on the race's clock at which ``checkpoint`` was complete."""
+    age_s = (time.time_ns() - max(file.stat().st_mtime_ns for file in checkpoint.iterdir())) / 1e9
+    return round(JOB.seconds() - age_s, 2)
 
 
-def evaluate(checkpoint: Result, episodes: int) -> list[float]:
-    (score,) = zpala.evaluate(checkpoint["path"], episodes=episodes, stochastic=True).scores
+def evaluate(model: Path, episodes: int) -> list[float]:
+    (score,) = zpala.evaluate(model, episodes=episodes, stochastic=True).scores
     return [float(outcome["return"]) for outcome in score.outcomes]
 
 
 def main() -> None:
-    command = [sys.executable, "-m", "zpala", "launch", "--env", f"ALE/{JOB.game}-v5", "--seed", str(JOB.seed)]
-    command += ["--run-dir", f"{JOB.folder}/run", "--callback", "tests.benchmarks.race.with_zpala:Clock"]
-    command += ["--set", f"run.checkpoint_interval_s={JOB.limit_s / CHECKPOINT_COUNT}"]
-    command += ["--set", f"run.checkpoint_limit={2 * CHECKPOINT_COUNT}"]
-    subprocess.run(command, check=True, timeout=JOB.limit_s + STOP_LIMIT_S)
+    train()
     # This import comes after the run, so that its time doesn't count.
-    from zpala.runs.checkpoints import load_checkpoint
+    from zpala.runs.checkpoints import checkpoint_paths, load_checkpoint
 
-    written = read_results(CHECKPOINTS)
-    # If zpala has planned several nodes, one of them stands for all.
-    folder = Path(written[0]["path"]).parent
-    *earlier, final = [checkpoint for checkpoint in written if Path(checkpoint["path"]).parent == folder]
-    seconds = [checkpoint["seconds"] for checkpoint in earlier]
-    chosen = {min(seconds, key=lambda time: abs(time - share * JOB.limit_s)) for share in SNAPSHOT_SHARES}
+    *earlier, final = checkpoint_paths(NODE / "checkpoints")
+    seconds = {checkpoint: written_at_s(checkpoint) for checkpoint in earlier}
+    chosen = {min(earlier, key=lambda path: abs(seconds[path] - share * JOB.limit_s)) for share in SNAPSHOT_SHARES}
     snapshots = [
-        {"seconds": checkpoint["seconds"], "evaluation": evaluate(checkpoint, min(SNAPSHOT_EPISODES, JOB.episodes))}
-        for checkpoint in earlier
-        if checkpoint["seconds"] in chosen
+        {"seconds": seconds[checkpoint], "evaluation": evaluate(checkpoint, min(SNAPSHOT_EPISODES, JOB.episodes))}
+        for checkpoint in sorted(chosen)
     ]
-    env_steps = load_checkpoint(Path(final["path"])).summary.cluster_env_steps
+    env_steps = load_checkpoint(final).summary.cluster_env_steps
     JOB.report("zpala", env_steps, evaluate(final, JOB.episodes), snapshots=snapshots)
 
 

@@ -72,6 +72,7 @@ function showRun(run, index) {
   const facts = {
     "training return": returnOf(run),
     env_steps: number(run.env_steps) + (run.budget ? ` of ${number(run.budget)}` : ""),
+    ...(run.seconds_left ? { "time left": `${Math.ceil(run.seconds_left / 60)} min` } : {}),
     SPS: number(run.sps),
     running: `${running} of ${run.nodes.length}`,
   };

@@ -183,6 +183,7 @@ class Strategy(ABC):
 
     def count(self, view: ClusterView) -> None:
         self.progress.cluster_env_steps = view.other_env_steps + self.progress.env_steps
+        self.progress.time = view.time
 
     @abstractmethod
     def run_slots(self, hosts: int) -> int:

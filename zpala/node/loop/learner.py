@@ -86,7 +86,7 @@ class Learner:
             return EndReason(reason)
         if is_stopped:
             return EndReason.STOP
-        return EndReason.BUDGET if self._progress.cluster_env_steps >= self._progress.budget else None
+        return EndReason.BUDGET if self._progress.fraction >= 1.0 else None
 
     def _while_collecting(self) -> None:
         self._serve_if_due()

@@ -9,6 +9,7 @@ import shlex
 from contextlib import suppress
 from pathlib import Path
 
+from zpala.config.budgets import doubled_budget
 from zpala.config.sections import Config
 from zpala.errors import ExitCode
 from zpala.gossip.events import ClusterView
@@ -113,7 +114,7 @@ class Console:
         lines = describe_next_commands(self._zpala, config, run, has_best=has_best)
         if exit_code == ExitCode.TARGET_MISSED:
             options = f"--run-dir {shlex.quote(str(run))} --resume auto"
-            lines.append(f"to continue, add {options} --total-env-steps {2 * config.run.total_env_steps}")
+            lines.append(f"to continue, add {options} {doubled_budget(config.run.budget)}")
         self._print("\n".join(lines))
 
     def _print(self, text: str) -> None:

@@ -29,9 +29,11 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from zpala.config.budgets import doubled_budget
 from zpala.config.sections import Config, RunConfig
 from zpala.environments.adapters.instance_identity import BLOCK, EVALUATION_MAX, TRAINING_MAX, numbered_instances
 from zpala.errors import RunDirectoryError
+from zpala.gossip.budget import Budget
 from zpala.gossip.messages import Verdict
 from zpala.gossip.plausibility import DISTANCE
 from zpala.node.reporting.evaluation_history import EvaluationHistory
@@ -46,6 +48,7 @@ from zpala.runs.checkpoints import (
     best_checkpoint,
     cluster_env_steps_of,
     evaluated_score,
+    newest_state,
 )
 from zpala.runs.directory import EVALUATION_LOG, NodeDirectory, write_atomically
 from zpala.runs.manifest import Manifest, digest, newest_manifest
@@ -570,10 +573,18 @@ def describe_best(run: Path, settings: RunConfig, command: Callable[[str, str], 
     if command is not None:
         args = [shlex.quote(f"--env-arg={name}={value!r}") for name, value in settings.eval_args.items()]
         lines += verdict.comparison.next_steps(lambda name: " ".join([command(name, "best"), *args]))
-        if settings.eval_every and env_steps // settings.eval_every >= settings.total_env_steps // settings.eval_every:
-            longer = f"{command('launch', '')} --resume --total-env-steps {2 * settings.total_env_steps}"
+        if env_steps // settings.eval_every >= _last_env_steps(run, settings.budget) // settings.eval_every:
+            longer = f"{command('launch', '')} --resume {doubled_budget(settings.budget)}"
             lines.append(f"the last evaluation was the best, so the agent may still improve: {longer}")
     return lines
+
+
+def _last_env_steps(run: Path, budget: Budget) -> int:
+    """Returns the env_steps at which ``run`` has spent its ``budget``, or at which it was last saved if it is timed."""
+    if budget.env_steps is not None and budget.time_s is None:
+        return budget.env_steps
+    states = filter(None, map(newest_state, run.glob("nodes/*/")))
+    return max((state.cluster_env_steps for state in states), default=0)
 
 
 def _stored_verdict(nodes: Path, best: Path) -> ControllerComparison | None:

@@ -44,7 +44,7 @@ class LearningCheck:
 
     @property
     def _judged_at(self) -> int:
-        budget = self._progress.budget
+        budget = self._progress.expected_env_steps
         return max(budget // 4, min(JUDGED_ENV_STEPS, budget // 2))
 
     def see_return(self, value: float) -> None:
@@ -67,7 +67,7 @@ class LearningCheck:
             self._is_pending = True
         elif self._is_pending and not self._has_judged:
             self._has_judged = True
-            if is_lowest_rank and self._progress.budget >= TRIAL_BUDGET:
+            if is_lowest_rank and self._progress.expected_env_steps >= TRIAL_BUDGET:
                 self._judge(env_steps)
 
     def _judge(self, env_steps: int) -> None:

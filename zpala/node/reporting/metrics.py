@@ -24,7 +24,6 @@ from zpala.rl.rollout import Rollout
 from zpala.system.memory import used_bytes
 
 EPISODES = 100  # returns are means over the last 100 finished episodes
-CLUSTER_TIME_MAX_S = 1e9  # A peer that reports a longer training time is wrong.
 
 Row = dict[str, float | int | str]
 
@@ -119,30 +118,15 @@ class MetricsAggregator:
         self._update_metrics: Row = {}
         self.batch: Row = {}  # the metrics of the last batch that came from the log
         self._before_s = 0.0  # the training time of the earlier processes that this one resumes
-        self._cluster_before_s = 0.0  # the run's training time when this process began to train
-        self._has_started = False
 
     def start(self, now: float) -> None:
         """Starts the clocks, so that speeds don't include the wait for other nodes."""
         self._started = self._last_row_at = self._grown_at = now
-        self._has_started = True
         self._last_cpu_s = time.process_time()
 
     def elapsed_s(self, now: float) -> float:
         """Returns the seconds since this process began to train, without the training time before a resume."""
         return now - self._started
-
-    def cluster_time_s(self, now: float) -> float:
-        """Returns the run's training time, which includes the time before this node joined, and while it was down."""
-        elapsed_s = self.elapsed_s(now) if self._has_started else 0.0
-        return round(self._cluster_before_s + elapsed_s, 3)
-
-    def load_cluster_time(self, time_s: float) -> None:
-        """Continues the run's training time of a checkpoint or a peer. A node that already trains keeps its own."""
-        if not 0 <= time_s <= CLUSTER_TIME_MAX_S:
-            raise ValueError(f"the run's training time is {time_s} s")
-        if not self._has_started:
-            self._cluster_before_s = time_s
 
     def state(self, now: float) -> dict[str, Any]:
         """Returns JSON for a checkpoint: training time, recent episodes, and each target metric's worst value."""
@@ -311,7 +295,7 @@ class MetricsAggregator:
         episodes = self._episodes
         row: Row = {
             "time_s": round(self._before_s + self.elapsed_s(now), 3),
-            "cluster_time_s": self.cluster_time_s(now),
+            "cluster_time_s": round(self.progress.time.training_s, 3),
             "env_steps": node_env_steps,
             "frames": node_env_steps * self._frame_skip,
             "updates": self.progress.node_updates,
@@ -322,6 +306,9 @@ class MetricsAggregator:
             "system/cpu_share": round((cpu_s - self._last_cpu_s) / elapsed_s, 3),
             "system/rss_mb": round(used_bytes() / 1e6, 1),
         }
+        if self.progress.budget.time_s is not None:
+            row["progress"] = round(self.progress.fraction, 5)
+            row["time_left_s"] = round(self.progress.budget.time_left_s(self.progress.time), 3)
         if len(episodes) == EPISODES:
             self.check_targets()
         if episodes:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import torch
 
+from zpala.config.budgets import describe_budget
 from zpala.config.sections import Config
 from zpala.errors import ConfigError
 from zpala.experience.log import ExperienceLog
@@ -338,7 +339,7 @@ def config_fingerprint(
         "topology": Path(topology.name).name,
         "hosts": hosts.agreed(len(hosts)),
         "topology graph": topology.digest(),
-        "total_env_steps": str(config.run.total_env_steps),
+        "budget": describe_budget(config.run.budget),
         "targets": ", ".join(targets) or "none",
         "best_by": config.run.best_by,
         "seed": str(config.run.seed),

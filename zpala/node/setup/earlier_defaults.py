@@ -122,6 +122,8 @@ def _changed_defaults(config: Config, command: Command, run: Manifest) -> dict[s
     now = config.values()
     stored = field_defaults(type(config.algorithm)) | run.settings  # The run may be older than a setting.
     left_out = (now.keys() & stored.keys()) - command.given_names() - set(run.chosen)
+    if config.run.time is not None:  # A time replaces the default of the other budget.
+        left_out.discard("run.total_env_steps")
     meant = upgraded_settings(now | {name: stored[name] for name in left_out}, run, run.first_format)
     # A run in ./runs may be a stranger's, so it must not add code to the command.
     return {

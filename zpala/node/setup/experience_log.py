@@ -149,7 +149,7 @@ def _build_strategy(
         _log.warning("learning from %s, so the run needs more env_steps: %s", choice.strategy.NAME, choice.reason)
     else:
         _log.info("learning from %s, because %s", choice.strategy.NAME, choice.reason, extra=DETAIL)
-    progress = ProgressCounters(config.run.total_env_steps)
+    progress = ProgressCounters(config.run.budget)
     if issubclass(choice.strategy, SharingStrategy):
         return choice.strategy(round_settings, log, slots, progress, time.monotonic)
     share = slots / round_settings.slots

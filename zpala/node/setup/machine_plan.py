@@ -32,6 +32,7 @@ GROUP_GAMES = 32  # Each step of a group costs the node's only Python thread the
 GAME_BYTES = 3_300_000
 CUDA_BYTES = 2_000_000_000  # the main memory that CUDA's libraries take in each node
 ENV_STEPS_PER_NODE = 50_000  # With a smaller share of the budget, a node makes too few updates.
+SECONDS_PER_NODE = 10.0  # A coarse limit for a budget in time, because many nodes take longer to start and to agree.
 # From this duration of a step, workers are faster than the node itself, if they have ``WORKERS_MIN`` cores.
 WORKER_STEP_S = 0.0005
 WORKERS_MIN = 3
@@ -206,10 +207,15 @@ def _limits(machine: Machine, workload: Workload, learning: Learning) -> list[tu
         limits.append((machine.gpus, "each GPU has one node"))
     elif machine.gpus:
         limits.append((NODES_PER_GPU * machine.gpus, f"a GPU serves {NODES_PER_GPU} nodes. Compare with --device cpu"))
-    by_budget = _power_of_two(config.run.total_env_steps // ENV_STEPS_PER_NODE)
     least = FEW_NODES if _is_slow(workload) else 1
     limits.append((NODES_MAX, f"more than {NODES_MAX} nodes gain little"))
-    limits.append((max(by_budget, least), "the budget (--total-env-steps) is too small for more nodes"))
+    budget = config.run.budget
+    if budget.env_steps is not None:
+        by_steps = _power_of_two(budget.env_steps // ENV_STEPS_PER_NODE)
+        limits.append((max(by_steps, least), "the budget (--total-env-steps) is too small for more nodes"))
+    if budget.time_s is not None:
+        by_time = _power_of_two(int(budget.time_s / SECONDS_PER_NODE))
+        limits.append((max(by_time, least), "the budget (--time) is too short for more nodes"))
     return limits
 
 

@@ -138,7 +138,9 @@ class RendezvousClient:
         self._rendezvous = rendezvous
         self._clock = clock
         settings = config.run
-        goal = [settings.total_env_steps, list(map(str, settings.targets)), settings.eval_patience]
+        goal: list[object] = [settings.total_env_steps, list(map(str, settings.targets)), settings.eval_patience]
+        if settings.time is not None:  # Without it, the digest is that of earlier versions.
+            goal.append(settings.time)
         self._goal = digest(goal)[:12]
         self._topology = load_topology(config.gossip.topology, max(1, facts.nodes), or_more=True)
         self._failure_detector = RendezvousFailureDetector(facts.nodes, self.patience_s)

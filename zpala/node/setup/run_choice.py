@@ -41,7 +41,14 @@ from zpala.runs.directory import (
     read_facts,
     reserve_run,
 )
-from zpala.runs.manifest import Differences, Manifest, describe_differences, newest_manifest, task_checksum
+from zpala.runs.manifest import (
+    Differences,
+    Manifest,
+    describe_differences,
+    manifest_of_run,
+    newest_manifest,
+    task_checksum,
+)
 from zpala.runs.process_status import read_process_facts
 from zpala.runs.rendezvous import Rendezvous, facts_of
 from zpala.system.paths import user_path
@@ -173,8 +180,17 @@ def resumed_launch(argument: Path | None, overrides: Mapping[str, object], *, tr
     run = run.resolve()  # The link runs/latest may change.
     if run.is_relative_to(Path.cwd()):
         run = run.relative_to(Path.cwd())
-    config = settings_for_resuming(run, {**overrides, "run.directory": str(run)}, trust=trust)
-    return config, facts.nodes or 1
+    overrides = {**overrides, "run.directory": str(run)}
+    if overrides.get("run.time") is not None and _has_default_budget(run):
+        overrides = {"run.total_env_steps": None, **overrides}
+    return settings_for_resuming(run, overrides, trust=trust), facts.nodes or 1
+
+
+def _has_default_budget(run: Path) -> bool:
+    """Returns whether the budget of ``run`` is only the default or its preset's, which a given time replaces."""
+    check_run_format(run)
+    manifest = manifest_of_run(run)
+    return manifest is not None and not {"run.total_env_steps", "run.time"} & set(manifest.chosen)
 
 
 def starts_anew(run: Path, node: str, resume: ResumeMode) -> bool:
@@ -329,7 +345,7 @@ def _obstacle(command: Invocation, run: Path) -> str:
     if command.is_remote and (run / UNFETCHED).exists():
         return ""
     if has_finished(run):
-        advice = "has finished, and trains further only with a larger --total-env-steps, or another stop condition"
+        advice = "has finished, and trains further only with a larger --total-env-steps or --time, or another target"
         return "" if command.is_seed else advice
     if command.is_remote:
         return ""

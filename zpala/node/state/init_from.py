@@ -11,6 +11,7 @@ import torch
 import xxhash
 from numpy.typing import NDArray
 
+from zpala.config.budgets import budget_of, describe_spent_budget
 from zpala.environments.adapters.atari_buttons import changed_buttons, describe_buttons
 from zpala.environments.name_resolution import is_atari, resolve
 from zpala.environments.wrapping.wrapper_state import WrapperState
@@ -64,11 +65,8 @@ class InitialWeights:
         check_resumable(checkpoint, now, network)
         earlier_id = checkpoint.summary.run.nonce
         env_steps = checkpoint.summary.cluster_env_steps
-        if env_steps >= (budget := now.settings["run.total_env_steps"]):
-            raise ConfigError(
-                f"run.init_state: {self.furthest} has {env_steps:,} env_steps, which count towards the budget of "
-                f"{budget:,}. Increase --total-env-steps."
-            )
+        if spent := describe_spent_budget(budget_of(now.settings), env_steps, checkpoint.summary.time):
+            raise ConfigError(f"run.init_state: {self.furthest} {spent}.")
         run_id = f"{time.time_ns() // 10**9:08x}" + xxhash.xxh32_hexdigest(f"{earlier_id} {env_steps}".encode())
         run = {**checkpoint.state["run"], "nonce": run_id, "counts": [[INHERITED, 0, env_steps]]}
         return replace(checkpoint, state={**checkpoint.state, "run": run})

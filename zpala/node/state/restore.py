@@ -8,9 +8,12 @@ from typing import Any
 
 import torch
 
+from zpala.config.budgets import budget_of, describe_budget, describe_spent_budget
 from zpala.config.sections import Config
 from zpala.environments.adapters.atari_buttons import changed_buttons, describe_buttons
 from zpala.errors import ConfigError, RunDirectoryError
+from zpala.gossip.budget import Budget
+from zpala.gossip.messages import NO_TIME, RunTime
 from zpala.node.state.env_wrapper_states import WRAPPERS
 from zpala.node.state.training_state import LoadScope, SavedState, TrainingState
 from zpala.rl.learning.hyperparameters import schedules, value_at
@@ -125,21 +128,22 @@ def restore(checkpoint: Checkpoint, scope: LoadScope, state: TrainingState, conf
         _log.info("%s", _describe_changes(changed))
     if scope is LoadScope.NODE and config.run.init_state and "run.init_from" in changed:
         _log.warning("run.init_from has no effect on a run that resumes. To go back to it, give another --run-dir")
-    if "run.total_env_steps" in changed:
-        budget_before, _ = changed["run.total_env_steps"]
-        warn_of_jumps(config, int(str(budget_before)), summary.cluster_env_steps)
+    if (budget_before := budget_of(trained.settings)) != config.run.budget:
+        warn_of_jumps(config, budget_before, summary.cluster_env_steps, summary.time)
 
 
-def warn_of_jumps(config: Config, budget_before: int, cluster_env_steps: int) -> None:
-    """Warns if a resumed run's schedules jump because ``run.total_env_steps`` has changed.
+def warn_of_jumps(config: Config, budget_before: Budget, cluster_env_steps: int, time: RunTime = NO_TIME) -> None:
+    """Warns if a resumed run's schedules jump because its budget has changed, or if the new budget is already spent.
 
-    ``budget_before`` is the old value of that setting. The env_steps of all nodes so far, ``cluster_env_steps``, are
-    now a different fraction of the budget. The old fraction is not kept, because a finished run would then continue
-    with its last learning rate, which is often 0.
+    The env_steps of all nodes and the ``time`` so far are now a different fraction of the budget. The old fraction is
+    not kept, because a finished run would then continue with its last learning rate, which is often 0.
     """
-    budget = config.run.total_env_steps
-    before = min(cluster_env_steps / budget_before, 1.0)
-    now = min(cluster_env_steps / budget, 1.0)
+    budget = config.run.budget
+    if spent := describe_spent_budget(budget, cluster_env_steps, time):
+        _log.warning("the run ends at once, because it %s", spent)
+        return
+    before = budget_before.fraction(cluster_env_steps, time)
+    now = budget.fraction(cluster_env_steps, time)
     jumps = []
     for name, schedule in schedules(config.algorithm).items():
         old, new = value_at(schedule, before), value_at(schedule, now)
@@ -149,11 +153,11 @@ def warn_of_jumps(config: Config, budget_before: int, cluster_env_steps: int) ->
         jumps.append("callbacks see the new progress")
     if jumps:
         _log.warning(
-            "the budget is now %s env_steps instead of %s, so the progress of the run changes "
+            "the budget is now %s instead of %s, so the progress of the run changes "
             "from %.0f %% to %.0f %%: %s. To keep a value, set it to that number: --set "
             "algorithm.NAME=VALUE",
-            f"{budget:,}",
-            f"{budget_before:,}",
+            describe_budget(budget),
+            describe_budget(budget_before),
             100 * before,
             100 * now,
             "; ".join(jumps),

@@ -10,13 +10,13 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Annotated, Any
 
-from pydantic import Field
+from pydantic import Field, TypeAdapter
 
 from zpala.averaging.connection import GossipConnection
 from zpala.experience.progress_counters import ProgressCounters
 from zpala.experience.strategies.strategy import Strategy
 from zpala.gossip.events import RunStepCounts
-from zpala.gossip.messages import STEPS_MAX, EnvArgsUpdate, VerdictState
+from zpala.gossip.messages import STEPS_MAX, EnvArgsUpdate, Seconds, VerdictState
 from zpala.gossip.protocol_arguments import PriorTraining
 from zpala.node.callbacks import CallbackRunner
 from zpala.node.reporting.metrics import MetricsAggregator
@@ -41,9 +41,8 @@ def training_state(
         "marks", LoadScope.RUN if strategy.SHARES_STEPS else LoadScope.NODE, strategy.offsets, strategy.load_offsets
     )
     state.add("reward_scale", LoadScope.RUN, simulators.reward_scale, simulators.load_reward_scale)
-    state.add(
-        "cluster_time_s", LoadScope.RUN, lambda: report.cluster_time_s(time.monotonic()), report.load_cluster_time
-    )
+    _add_time(state, "cluster_time_s", strategy.progress, "training_s")
+    _add_time(state, "cluster_start_s", strategy.progress, "starting_s")
     state.add_attribute("returns_differ", LoadScope.RUN, report.learning_check, "returns_differ", bool)
     state.add(WRAPPERS, LoadScope.RUN_FILES, simulators.state, simulators.load_state)
     state.add("run", LoadScope.RUN_FILES, run.state, run.load_state)
@@ -52,6 +51,15 @@ def training_state(
     state.add("report", LoadScope.NODE, lambda: report.state(time.monotonic()), report.load_state)
     state.on_load.append(strategy.state_loaded)
     return state
+
+
+def _add_time(state: TrainingState, name: str, progress: ProgressCounters, field: str) -> None:
+    """Adds a ``field`` of the run's time to checkpoints. A state transfer leaves it out, because peers gossip it."""
+
+    def load(seconds: object) -> None:
+        progress.time = progress.time._replace(**{field: TypeAdapter(Seconds).validate_python(seconds)})
+
+    state.add(name, LoadScope.RUN_FILES, lambda: getattr(progress.time, field), load)
 
 
 class SavedGossipState:
