@@ -142,8 +142,10 @@ def test_the_help_fits_two_screens_and_names_every_option(run: Run, name: str, m
     command: Any = get_command(cli.app)
     flags = {parameter.opts[0] for parameter in command.commands[name].params if parameter.param_type_name == "option"}
     assert flags <= set(text.split())
-    assert cli.REFERENCE in lines[-1]
-    assert not [flag for flag in flags if flag not in (ROOT / cli.REFERENCE).read_text(encoding="utf-8")]
+    assert cli.HELP_ALL in lines[-1]
+    status, whole_text, _ = run(name, cli.HELP_ALL)
+    assert status == 0
+    assert flags <= set(re.findall(r"^  (?:-\w, )?(--[\w-]+)", whole_text, re.MULTILINE))
 
 
 def test_status_without_hosts_checks_this_machine(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -152,9 +152,8 @@ class Gossip:
         except ValidationError as error:
             first = error.errors()[0]
             setting = ".".join(map(str, first["loc"]))
-            raise ConfigError(
-                f"Gossip(): {setting}: {first['msg']}. examples/docs/reference/settings.md lists the settings."
-            ) from None
+            known = ", ".join(GossipSettings.model_fields)
+            raise ConfigError(f"Gossip(): {setting}: {first['msg']}. The settings are: {known}.") from None
         if not isinstance(model, nn.Module):
             raise TypeError("model must be a torch.nn.Module. Combine several: nn.ModuleList([actor, critic])")
         optimizers = [optimizer] if isinstance(optimizer, Optimizer) else list(optimizer or ())

@@ -36,13 +36,20 @@ COMMON_OPTIONS = {
     "launch": "RUN.toml --env --preset --algorithm --controller --total-env-steps --time --eval-every --nodes "
     "--peers --slurm --ray --run-dir --resume --set",
 }
-REFERENCE = "examples/docs/reference/commands.md"
+HELP_ALL = "--help-all"
 
 
 class ShortHelpCommand(ErrorReportingCommand):
     """A command with so many options that its help describes the common ones, and only names the others."""
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        ctx.meta[HELP_ALL] = HELP_ALL in args
+        return super().parse_args(ctx, ["--help"] if HELP_ALL in args else args)
+
     def format_options(self, ctx: Any, formatter: Any) -> None:
+        if ctx.meta.get(HELP_ALL):
+            super().format_options(ctx, formatter)
+            return
         parameters = {_name_of(parameter): parameter for parameter in self.params}
         common = [parameters.pop(name) for name in COMMON_OPTIONS[str(self.name)].split()]
         with formatter.section("Common options"):
@@ -53,7 +60,7 @@ class ShortHelpCommand(ErrorReportingCommand):
             for line in textwrap.wrap(" ".join(sorted(parameters)), width, break_on_hyphens=False):
                 formatter.write_text(line)
         formatter.write_paragraph()
-        formatter.write_text(f"All options are described in {REFERENCE}, in zpala's repository.")
+        formatter.write_text(f"{HELP_ALL} describes all options.")
 
 
 def _name_of(parameter: Any) -> str:

@@ -22,9 +22,9 @@ from zpala.rl.algorithm_lookup import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
 from zpala.system.memory import STOP_SHARE
 
-NODES_MAX = 16  # On Atari, 32 nodes saved little time over 16.
+NODES_MAX = 16  # On Atari, more nodes save little time.
 # Simulators that wait, or whose cost is unknown, get this many nodes. It is also the limit for a shared batch, because
-# PPO learned some tasks worse with more than 64 simulators.
+# PPO learns some tasks worse with more than 64 simulators.
 FEW_NODES = 4
 NODES_PER_GPU = 4  # for nodes that can keep only a few cores busy
 GAMES_MAX = 128  # More games make the policy lag further, and their GPU would limit the node anyway.
@@ -247,8 +247,8 @@ def _fits_simulators_to_cores(workload: Workload) -> bool:
 def _fewest_environments(workload: Workload, run_nodes: int) -> int:
     """Returns the number of environments that a node keeps even if it has fewer cores.
 
-    A shared batch has the same size with any number. Own rollouts shrink, and A2C needed more env_steps with an eighth
-    of its batch, but not with half; see ``tests/benchmarks/few_environments.py``.
+    A shared batch has the same size with any number. Own rollouts shrink, and A2C needs more env_steps with an eighth
+    of its batch, but not with half.
     """
     config = workload.config
     # A batch of images may be too large to be shared.
