@@ -99,6 +99,7 @@ nav:
       - reference/networks.md
       - reference/hosts-file.md
       - reference/run-directory.md
+      - reference/reports.md
       - reference/stability.md
   - Troubleshooting: troubleshooting.md
   - Results:

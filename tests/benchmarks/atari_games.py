@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from tests.benchmarks.results import RESULTS, Result, markdown_table, number, read_results, select
 from zpala.environments.settings import EnvironmentConfig
-from zpala.results.atari_scores import game_name, summarise
+from zpala.results.atari_scores import game_name, subset_scores
 
 OURS = {"sampled": "zpala", "greedy": "zpala, greedy actions"}
 DRAW_SEED = 0
@@ -43,7 +43,7 @@ def mean_return(runs: Sequence[Result], play: str) -> float:
 
 def atari_3_percent(returns: Returns) -> float:
     by_rom = {game_name(EnvironmentConfig(id=f"ALE/{game}-v5")): value for game, value in returns.items()}
-    return 100 * summarise(by_rom)["Atari-3"]
+    return 100 * float(subset_scores(by_rom)["Atari-3"])
 
 
 def atari_3_learners(results: Sequence[Result]) -> dict[str, Returns]:

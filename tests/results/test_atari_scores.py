@@ -1,22 +1,17 @@
-"""The human-normalised scores of Atari games, and their summaries in ``zpala eval`` and ``zpala plot``."""
+"""The human-normalised scores of Atari games, and their summaries in ``zpala plot``."""
 
-import json
 from pathlib import Path
 
 import pytest
 from ale_py import roms
 
-from tests.results.test_evaluate import parameters_of, save
 from tests.results.test_plot import make_run
 from tests.results.test_video import untrained
-from zpala.config.precedence import load_config
 from zpala.environments.adapters import atari
 from zpala.environments.settings import EnvironmentConfig
-from zpala.errors import RunDirectoryError
-from zpala.results.atari_scores import ATARI_3, ATARI_5, game_name, human_normalized, summarise
+from zpala.results.atari_scores import ATARI_3, ATARI_5, game_name, human_normalized, subset_scores
 from zpala.results.curves import read_runs
 from zpala.results.evaluate import EvaluationOptions, evaluate_runs
-from zpala.results.multi_game_eval import evaluate_games
 from zpala.results.plot import plot_runs
 
 IDS = ["ALE/BattleZone-v5", "ALE/DoubleDunk-v5", "ALE/NameThisGame-v5", "ALE/Phoenix-v5", "ALE/Qbert-v5"]
@@ -59,7 +54,7 @@ def test_the_result_says_that_the_agent_was_stuck(tmp_path: Path, monkeypatch: p
 )
 def test_atari_5_of_published_returns(returns: list[float], percent: int) -> None:
     """The expected values are rounded, and take -18.55 for random play in Double Dunk instead of -18.6."""
-    estimate = summarise(dict(zip(ATARI_5, returns, strict=True)))["Atari-5"]
+    estimate = subset_scores(dict(zip(ATARI_5, returns, strict=True)))["Atari-5"]
     assert 100 * estimate == pytest.approx(percent, abs=0.6)
 
 
@@ -73,14 +68,9 @@ def test_atari_5_of_published_returns(returns: list[float], percent: int) -> Non
     ],
 )
 def test_atari_3_needs_only_its_three_games(returns: list[float], percent: int) -> None:
-    summary = summarise(dict(zip(ATARI_3, returns, strict=True)))
-    assert list(summary) == ["median", "Atari-3"]
+    summary = subset_scores(dict(zip(ATARI_3, returns, strict=True)))
+    assert list(summary) == ["Atari-3"]
     assert round(100 * summary["Atari-3"]) == percent
-
-
-def test_the_median_is_of_all_games_that_the_human_has_played() -> None:
-    """These are the returns of random play, of the human, and twice as far from random play."""
-    assert summarise({"qbert": 163.9, "pong": 14.6, "phoenix": 13723.8, "tetris": 5}) == {"median": pytest.approx(1)}
 
 
 def logged(run: Path, env_id: str, final: float, env_steps: int = 1000, **settings: object) -> Path:
@@ -100,14 +90,15 @@ def test_a_plot_has_a_panel_for_each_game_and_a_summary_where_the_shortest_run_e
         for seed, factor in ((1, 0.5), (2, 1.5))
     ]
     text = plot_runs(runs, out=tmp_path / "games.svg")
-    assert "sticky actions (0.25): training return after 1,000 env_steps" in text
-    assert ["battle_zone", "24,283.8", "62.9%", "2", "runs"] in [line.split() for line in text.splitlines()]
-    assert text.count("human-normalised: ") == 1
-    assert "median 128.5%, Atari-3 65.4%, Atari-5 76.5%" in text
+    table = text[text.index("\n\n") :].partition("counted")[0]
+    assert "training return after 1,000 env_steps" in table
+    rows = [" ".join(line.replace("*", "").split()) for line in table.splitlines()]
+    assert {"Battle Zone 24,284 62.9%", "normalised median 128.5%", "Atari-3 65.4%", "Atari-5 76.5%"} <= set(rows)
     svg = (tmp_path / "games.svg").read_text()
-    assert svg.count('<g id="axes_') == 6
-    assert all(f"<!-- {game} -->" in svg for game in ATARI_5)
-    assert "median 128.5%, Atari-3 65.4%, Atari-5 76.5%" in plot_runs([tmp_path / "games.csv"], out=None)
+    assert svg.count('<g id="axes_') == 5 + 2
+    assert "<!-- Name This Game -->" in svg
+    assert "interval" not in svg, "two seeds give none"
+    assert "128.5%" in plot_runs([tmp_path / "games.csv"], out=None)
 
 
 def test_a_plot_never_summarises_two_protocols_together(tmp_path: Path) -> None:
@@ -116,45 +107,8 @@ def test_a_plot_never_summarises_two_protocols_together(tmp_path: Path) -> None:
     runs.append(logged(tmp_path / "pong", "ALE/Pong-v5", 14.6, environment__args={"repeat_action_probability": 0}))
     assert [run.label for run in read_runs(runs)] == ["sticky actions (0.25)"] * 4 + ["no sticky actions"] * 2
     text = plot_runs(runs, out=None, labels=["same", "same"])
-    sticky, plain = text.split("same, no sticky actions: ")
-    assert "Atari-5 also needs qbert" in sticky
-    assert plain.endswith("human-normalised: median 100.0%")
-
-
-def saved(run: Path, env_id: str, seed: int, gamma: float = 0.99) -> Path:
-    settings = {"environment.max_episode_steps": 3, "environment.num_envs": 1, "algorithm.gamma": gamma}
-    config = load_config(None, {"environment.id": env_id, "run.seed": seed, **settings})
-    save(run, "n0", config, parameters_of(config, 2))
-    return run
-
-
-@pytest.mark.slow
-def test_eval_summarises_each_protocol_and_names_what_differs(tmp_path: Path) -> None:
-    """Nobody scores within three steps, so the scores follow from those of random play and of the human."""
-    runs = [
-        saved(tmp_path / "pong1", "ALE/Pong-v5", seed=1),
-        saved(tmp_path / "boxing", "ALE/Boxing-v5", seed=1, gamma=0.9),
-        saved(tmp_path / "pong2", "ALE/Pong-v5", seed=2),
-        saved(tmp_path / "freeway", "FreewayNoFrameskip-v4", seed=1),
-    ]
-    (tmp_path / "empty/nodes/n0").mkdir(parents=True)
-    result = evaluate_games([*runs, tmp_path / "empty"], EvaluationOptions(1))
-    document = json.loads(result.json())
-    scores = {"boxing": -0.1 / 12, "pong": 20.7 / 35.3}
-    assert document["summaries"] == [
-        {
-            "protocol": "sticky actions (0.25), max_episode_steps=3",
-            "human_normalized": pytest.approx(scores),
-            "median": pytest.approx(sum(scores.values()) / 2),
-        },
-        {"protocol": "no sticky actions, max_episode_steps=3", "human_normalized": {"freeway": 0}, "median": 0},
-    ]
-    assert ["pong", "0.0", "58.6%", "2", "runs"] in [line.split() for line in result.table().splitlines()]
-    left_out, gamma, protocol = document["warnings"]
-    assert "empty is left out" in left_out
-    assert "0.9 for boxing" in gamma
-    assert "no sticky actions, max_episode_steps=3 for freeway" in protocol
-
-    other_protocol = saved(tmp_path / "pong3", "PongNoFrameskip-v4", seed=3)
-    with pytest.raises(RunDirectoryError, match=r"environment\.id"):
-        evaluate_games([*runs, other_protocol], EvaluationOptions(1))
+    (medians,) = [line.split()[2:] for line in text.splitlines() if line.startswith("normalised median")]
+    assert medians[1:] == ["100.0%"]
+    assert "same, no sticky actions" in text
+    assert "\nAtari-5" not in text
+    assert "Atari-5 also needs qbert" in plot_runs(runs[:4], out=None)

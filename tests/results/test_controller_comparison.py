@@ -15,7 +15,7 @@ from tests.environments.tank import STEPS
 from tests.results.test_evaluate import parameters_of, save
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
-from zpala.results.controller_comparison import compare, t_quantile
+from zpala.results.controller_comparison import compare
 from zpala.results.evaluate import EvaluationOptions, evaluate_runs
 from zpala.runs.model_ranking import Outcome
 
@@ -34,11 +34,6 @@ def untrained(run: Path, controller: str = "steady", *, compare_only: bool = Tru
 
 def outcomes(returns: Any, crashed: bool = False) -> list[Outcome]:
     return [{"return": value, "crashed": crashed, "length": 10} for value in returns]
-
-
-def test_the_quantiles_are_those_of_the_tables() -> None:
-    quantiles = [t_quantile(degrees) for degrees in (1, 2, 9, 29, 1000)]
-    assert quantiles == pytest.approx([12.706, 4.303, 2.262, 2.045, 1.962], abs=1e-3)
 
 
 def test_both_play_the_same_scenarios_whatever_their_actions_draw(tmp_path: Path) -> None:

@@ -92,7 +92,7 @@ def play(config: Config, parameters: dict[str, NDArray[np.float32]], **options: 
 
 def evaluated(runs: list[Path], episodes: int, seed: int = 0, **selection: Any) -> Evaluation:
     """Plays every node of one run, so that the scores show which nodes count."""
-    options = EvaluationOptions(episodes, seed=seed, all_nodes=not are_separate_runs(runs))
+    options = EvaluationOptions(episodes, seed=seed, all_nodes=True)
     return evaluate_runs(runs, options, **selection)
 
 
@@ -156,19 +156,6 @@ def test_only_the_average_plays_by_default(run: Path) -> None:
 def test_nodes_that_never_averaged_their_models_all_play(run: Path) -> None:
     change_manifest(run, settings={**load_trained(run).manifest.settings, "gossip.enabled": False})
     assert [score.node for score in evaluate_runs([run], EvaluationOptions(1)).scores] == ["n0", "n1", MEAN]
-
-
-def test_runs_with_different_numbers_of_nodes_are_no_seeds(tmp_path: Path) -> None:
-    """Each directory has the files of one node, as if the others had failed."""
-    for seed, nodes in ((1, 2), (2, 2), (3, 4)):
-        config = configure().with_run(seed=seed)
-        save(tmp_path / str(seed), "n0", config, parameters_of(config, seed))
-        (tmp_path / str(seed) / "hosts.txt").write_text("".join(HOSTS.splitlines(keepends=True)[:nodes]))
-    assert evaluated([tmp_path / "1", tmp_path / "2"], episodes=1).scores[-1].node == "2 seeds"
-    with pytest.raises(RunDirectoryError, match="differ in more than their seeds: nodes 2 -> 4"):
-        evaluated([tmp_path / "1", tmp_path / "3"], episodes=1)
-    with pytest.raises(ConfigError, match="--all-nodes compares the nodes of one run"):
-        evaluate_runs([tmp_path / "1", tmp_path / "2"], EvaluationOptions(1, all_nodes=True))
 
 
 class GlobalDice(Lengths):
@@ -402,18 +389,6 @@ def test_a_node_of_another_run_is_not_in_the_average(tmp_path: Path) -> None:
     checkpoints, (reason,) = load_agents([tmp_path])
     assert [checkpoint.node for checkpoint in checkpoints] == ["n0"]
     assert "n1" in reason
-
-
-@pytest.mark.slow
-def test_runs_given_twice_count_once_and_different_runs_are_refused(run: Path) -> None:
-    (run.parent / "latest").symlink_to(run)
-    assert len(evaluated([run, run.parent / "latest"], episodes=1).scores) == 3
-    shutil.copytree(run, run.parent / "other")
-    repeated = evaluated([run, run.parent / "other"], episodes=1)
-    assert (len(repeated.scores), "repeats the settings and the seed" in repeated.missing[0]) == (1, True)
-    save(run.parent / "third", "n0", configure(LENGTHS), parameters_of(configure(LENGTHS), 2))
-    with pytest.raises(RunDirectoryError, match="differ in more than their seeds"):
-        evaluated([run, run.parent / "third"], episodes=1)
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from zpala.cli import commands as cli
 from zpala.cluster.dashboard import chart_lines
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, RunDirectoryError
-from zpala.results.curves import SPS, csv_text, iqm_curve, mean_curve, read_runs, title
+from zpala.results.curves import SPS, csv_text, mean_curve, read_runs, seeds_curve, title
 from zpala.results.metrics_index import POINTS_MAX, MetricsIndex
 from zpala.results.plot import plot_runs
 from zpala.runs.absent_nodes import Evaluators
@@ -170,16 +170,14 @@ def test_the_mean_is_of_the_nodes_that_have_a_value() -> None:
     assert len(mean_curve([])[0]) == 0
 
 
-def test_the_interquartile_mean_and_its_interval() -> None:
+def test_the_mean_of_seeds_has_an_error_from_three_on() -> None:
     x = np.array([0.0, 10.0])
-    values = (9.0, 1.0, 2.0, 3.0, 4.0, -90.0, 5.0, 80.0)
-    grid, mean, low, high = iqm_curve([(x + shift, np.full(2, value)) for shift, value in enumerate(values)])
-    assert (grid[0], grid[-1]) == (7, 10), "all runs have a value there"
-    np.testing.assert_allclose(mean, (2 + 3 + 4 + 5) / 4)
-    assert ((low > -90) & (low < mean) & (mean < high) & (high < 80)).all()
-    _, mean, low, high = iqm_curve([(x, np.zeros(2)), (x, np.ones(2))])  # half of the resamples have the same run twice
-    assert (mean[0], low[0], high[0]) == (0.5, 0.0, 1.0)
-    assert len(iqm_curve([(x, x), (x + 11, x)])[0]) == 0
+    lines = [(x + shift, np.full(2, value)) for shift, value in enumerate((1.0, 2.0, 6.0))]
+    grid, mean, error = seeds_curve(lines)
+    assert (grid[0], grid[-1]) == (2, 10), "all runs have a value there"
+    assert (mean[0], error[0]) == pytest.approx((3, (7 / 3) ** 0.5))
+    assert np.isnan(seeds_curve(lines[:2])[2]).all()
+    assert len(seeds_curve([(x, x), (x + 11, x)])[0]) == 0
 
 
 @pytest.mark.slow
@@ -194,8 +192,9 @@ def test_seeds_are_one_line(tmp_path: Path) -> None:
     (tmp_path / "latest").symlink_to(runs[-1])
     text = plot_runs([*runs, tmp_path / "latest"], out=tmp_path / "curves.png", over="env_steps_per_node")
     line = "gamma 0.1: training return of 3 runs after 7,000 env_steps per node: "
-    line += "interquartile mean -19.5, 95 % interval -19.5 to -19.5"
-    assert text.splitlines()[-4:-2] == [line, line.replace("0.1", "0.2")]
+    line += "mean -19.5, standard error 0.0"
+    assert {line, line.replace("0.1", "0.2")} <= set(text.splitlines())
+    assert re.search(r"P\(better than gamma 0.1\) +0.50\n", text)
     assert [run.label for run in read_runs([tmp_path / "curves.csv"])] == ["gamma 0.1"] * 3 + ["gamma 0.2"] * 3
     assert "after 1.2 minutes of training" in plot_runs(
         runs, out=tmp_path / "minutes.svg", over="minutes", baseline=-21
@@ -209,7 +208,7 @@ def test_a_repeated_seed_is_not_taken_for_another_seed(tmp_path: Path) -> None:
         make_run(tmp_path / name, {"n0": rows_of([100] * 6)}, run__seed=seed)
         for name, seed in (("a", 1), ("b", 1), ("c", 2))
     ]
-    assert "interval" not in plot_runs(runs[:2], out=None)
+    assert "return of 2 runs" not in plot_runs(runs[:2], out=None)
     assert "return of 2 runs" in plot_runs(runs, out=None)
 
 
@@ -335,7 +334,7 @@ def test_points_that_zpala_did_not_write(text: str, message: str, tmp_path: Path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("suffix", [".png", ".svg"])
+@pytest.mark.parametrize("suffix", [".png", ".svg", ".pdf"])
 def test_the_same_run_gives_the_same_bytes(run: Path, tmp_path: Path, suffix: str) -> None:
     written = []
     for name in ("a", "b"):
@@ -420,12 +419,12 @@ def test_what_cannot_be_drawn(run: Path, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"2 label\(s\) for 1 line\(s\): 2 nodes"):
         plot_runs([run], out=None, labels=["a", "b"])
     with pytest.raises(ConfigError, match=r"\.png"):
-        plot_runs([run], out=tmp_path / "curves.pdf")
+        plot_runs([run], out=tmp_path / "curves.jpg")
     with pytest.raises(RunDirectoryError, match="is not a run directory"):
         plot_runs([tmp_path / "absent"], out=None)
     with pytest.raises(RunDirectoryError, match="has logged a step"):
         plot_runs([make_run(tmp_path / "young", {"n0": []})], out=None)
-    assert not (tmp_path / "curves.pdf").exists()
+    assert not (tmp_path / "curves.jpg").exists()
 
 
 def test_without_matplotlib_the_table_still_comes(run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

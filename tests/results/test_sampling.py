@@ -15,7 +15,9 @@ from zpala.cli.commands import app
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.errors import RunDirectoryError
-from zpala.results.evaluate import EvaluationOptions, evaluate_runs
+from zpala.results.evaluate import EvaluationOptions
+from zpala.results.report import evaluate_paths
+from zpala.results.stored_evaluations import Request
 from zpala.runs.manifest import Manifest, add_revision, continuing_run, digest, make_manifest
 
 IMAGE = np.zeros((1, 10, 10), np.uint8)
@@ -122,5 +124,5 @@ def test_seeds_that_play_differently_are_pooled_only_with_an_option(tmp_path: Pa
     runs = [undecided(tmp_path / str(seed), {"run.seed": seed}) for seed in (1, 2)]
     change_manifest(runs[0], samples_by_default=False)
     with pytest.raises(RunDirectoryError, match="--stochastic or --greedy"):
-        evaluate_runs(runs, EvaluationOptions(1))
-    assert evaluate_runs(runs, EvaluationOptions(1, stochastic=False)).scores[-1].mean == STEPS
+        evaluate_paths(runs, Request(EvaluationOptions(1)))
+    assert evaluate_paths(runs, Request(EvaluationOptions(1, stochastic=False))).scores[-1].mean == STEPS

@@ -58,14 +58,25 @@ Stochastic = Annotated[
         "run.eval_stochastic).",
     ),
 ]
+Unfinished = Annotated[
+    bool,
+    typer.Option("--unfinished", help="Also count a study's runs that have failed, were stopped or are still running."),
+]
 Axis = StrEnum("Axis", ["env_steps", "env_steps_per_node", "minutes"])
 
 
 def evaluate(
     runs: Annotated[
         list[Path],
-        path_argument(metavar="RUN", help=f"{AGENT_HELP} One per game and seed. Any one machine's is enough."),
+        path_argument(metavar="RUN", help=f"{AGENT_HELP} Or several of them, or the folder of a study."),
     ],
+    out: Annotated[
+        list[Path] | None,
+        path_option(
+            metavar="FILE",
+            help="Write the table to FILE.csv, .md or .tex, or the figure to FILE.pdf, .png or .svg. Repeatable.",
+        ),
+    ] = None,
     episodes: Annotated[int, typer.Option(metavar="N", min=1, help="Episodes per agent.")] = 30,
     node: Annotated[str | None, typer.Option(metavar="NAME", help="Evaluate only this node.")] = None,
     all_nodes: Annotated[bool, typer.Option("--all-nodes", help="Also evaluate the agent of each node.")] = False,
@@ -89,31 +100,30 @@ def evaluate(
             help="Number of environments that run at once (default: as in training, at most 16).",
         ),
     ] = None,
+    unfinished: Unfinished = False,
+    fresh: Annotated[bool, typer.Option("--fresh", help="Play again instead of using stored evaluations.")] = False,
     as_json: Json = False,
     trust: Trust = False,
 ) -> None:
-    """Evaluate the trained agent of a run.
+    """Evaluate the trained agent of a run, or all agents of a study.
 
-    The agent has the average of the nodes' parameters, as in a video or an export. Runs that differ
-    only in their seeds get one row each, and one for all of them. A controller plays the same episodes,
-    and the last lines say whether the agent is better. Several games get one table each, and Atari games
-    a summary of their human-normalised scores.
+    The agent has the average of the nodes' parameters, as in a video or an export. A controller plays
+    the same episodes, and the last lines say whether the agent is better. A study, or several runs, get
+    a table of games and variants: each game's mean with its standard error, the median and interquartile
+    mean across games with bootstrap intervals, and the probability of improvement. Their evaluations are
+    stored.
     """
     overrides = _overrides(env, code, env_arg, controller)
     with progress("loading PyTorch"):
         from zpala.results.evaluate import Evaluation, EvaluationOptions
-        from zpala.results.multi_game_eval import evaluate_games
-    evaluation = evaluate_games(
-        runs,
-        EvaluationOptions(
-            episodes, stochastic=stochastic, seed=seed, device=device, num_envs=num_envs, all_nodes=all_nodes
-        ),
-        node=node,
-        checkpoint=checkpoint,
-        overrides=overrides,
-        trust=trust,
+        from zpala.results.report import evaluate_paths
+        from zpala.results.stored_evaluations import Request
+    options = EvaluationOptions(
+        episodes, stochastic=stochastic, seed=seed, device=device, num_envs=num_envs, all_nodes=all_nodes
     )
-    advice = []
+    request = Request(options, node, checkpoint, overrides, trust)
+    evaluation = evaluate_paths(runs, request, out=out or (), unfinished=unfinished, fresh=fresh)
+    advice = [f"written: {file}" for file in out or ()]
     # zpala plot --episode can reproduce only the episodes of a single run.
     if (
         isinstance(evaluation, Evaluation)
@@ -136,10 +146,12 @@ def evaluate(
 def plot(
     runs: Annotated[
         list[Path],
-        path_argument(metavar="RUN", help="Run directories, also of running ones, or CSV files of earlier plots."),
+        path_argument(
+            metavar="RUN", help="Studies, run directories, also of running ones, or CSV files of earlier plots."
+        ),
     ],
     out: Annotated[
-        Path | None, path_option(metavar="FILE", help="FILE.png or FILE.svg; the data go to FILE.csv.")
+        Path | None, path_option(metavar="FILE", help="FILE.png, FILE.svg or FILE.pdf; the data go to FILE.csv.")
     ] = None,
     labels: Annotated[
         list[str] | None, typer.Option("--label", metavar="TEXT", help="Label of a line; repeat it for each line.")
@@ -159,6 +171,7 @@ def plot(
         ),
     ] = None,
     sps: Annotated[bool, typer.Option("--sps", help="Also draw env_steps per second.")] = False,
+    unfinished: Unfinished = False,
     episode: Annotated[
         bool, typer.Option("--episode", help="Draw one new episode of the agent and of the controller over time.")
     ] = False,
@@ -181,9 +194,9 @@ def plot(
 ) -> None:
     """Plot learning curves, or one episode.
 
-    It prints the speed of every node. Runs that differ only in their seeds become one curve: their
-    interquartile mean with its 95 % bootstrap interval. Several games get one panel each, and Atari
-    games a summary of their human-normalised scores.
+    It prints the speed of every node. Runs that differ only in their seeds become one curve: their mean
+    with its standard error. Several games get one panel each, and below them the median and interquartile
+    mean across games with bootstrap intervals, and the probability of improvement.
     """
     if episode:
         if len(runs) > 1 or labels or metric or baseline is not None or sps:
@@ -208,7 +221,16 @@ def plot(
     from zpala.results.plot import plot_runs
 
     print_result(
-        plot_runs(runs, out=out, labels=labels or (), over=over.value, metric=metric, baseline=baseline, sps=sps)
+        plot_runs(
+            runs,
+            out=out,
+            labels=labels or (),
+            over=over.value,
+            metric=metric,
+            baseline=baseline,
+            sps=sps,
+            unfinished=unfinished,
+        )
     )
 
 

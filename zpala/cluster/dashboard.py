@@ -27,7 +27,6 @@ from zpala.results.curves import (
     SPS,
     Curve,
     RunCurves,
-    Vector,
     controller_value,
     crash_metrics,
     curve,
@@ -35,6 +34,7 @@ from zpala.results.curves import (
     metric_names,
     read_run,
 )
+from zpala.results.estimates import Vector
 from zpala.results.metrics_index import MetricsIndex
 from zpala.runs.directory import directory_name
 from zpala.runs.manifest import manifest_of_run

@@ -1,19 +1,21 @@
-"""Human-normalised scores of Atari games, and their summary over several games.
+"""Human-normalised scores of Atari games, and the benchmarks Atari-3 and Atari-5.
 
 atari_scores.csv has the scores of random play and of a professional human tester, in episodes that
 begin with up to 30 no-ops (Wang et al. 2016, arXiv 1511.06581).
 """
 
 import csv
-import math
-import statistics
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 
+import numpy as np
+from numpy.typing import ArrayLike
+
 from zpala.environments.adapters.atari_arguments import atari_arguments, atari_protocol
 from zpala.environments.name_resolution import AtariGame, is_atari, resolve
 from zpala.environments.settings import EnvironmentConfig
+from zpala.results.estimates import Vector
 from zpala.runs.manifest import Manifest
 
 # The weights of Aitchison et al. 2023, "Atari-5: Distilling the Arcade Learning Environment down to Five Games"
@@ -33,6 +35,11 @@ def game_name(settings: EnvironmentConfig) -> str:
         return settings.label
     variant = atari_arguments(settings).model_dump(include={"mode", "difficulty"})
     return ", ".join([game.rom, *(f"{name} {value}" for name, value in variant.items() if value)])
+
+
+def game_title(game: str, protocol: str) -> str:
+    """Returns a ``game_name`` for tables and figures: "Battle Zone" for the ROM battle_zone."""
+    return " ".join(word.capitalize() for word in game.split("_")) if protocol else game
 
 
 def protocol_of(settings: EnvironmentConfig) -> str:
@@ -66,11 +73,13 @@ def experiment_of(manifest: Manifest) -> dict[str, object]:
 
 
 def human_normalized(game: str, score: float) -> float | None:
-    """Returns (score - random) / (human - random) for a ``game_name``, or None if it has no reference scores."""
-    if game not in reference_scores():
-        return None
+    """Returns ``to_human_scale`` of a ``game_name``'s score, or None if the game has no reference scores."""
+    return float(to_human_scale(game, np.asarray(score))) if game in reference_scores() else None
+
+
+def to_human_scale(game: str, scores: Vector) -> Vector:
     random, human = reference_scores()[game]
-    return (score - random) / (human - random)
+    return (scores - random) / (human - random)
 
 
 @cache
@@ -80,32 +89,16 @@ def reference_scores() -> Mapping[str, tuple[float, float]]:
     return {row["game"]: (float(row["random"]), float(row["human"])) for row in rows}
 
 
-def summarise(returns: Mapping[str, float]) -> dict[str, float]:
-    """Returns the "median" of the human-normalised ``returns`` by game, and the score of each complete subset.
+def subset_scores(returns: Mapping[str, ArrayLike]) -> dict[str, Vector]:
+    """Returns the score of each of the ``SUBSETS`` whose games all have ``returns``.
 
-    The ``SUBSETS`` estimate the median of all 57 games. In percent, a score is 10^s - 1, where s is the weighted
+    A subset estimates the median of all 57 games. In percent, its score is 10^s - 1, where s is the weighted
     sum of log10(1 + max(0, human-normalised score in percent)). Here, 1 stands for 100 %.
     """
-    scores = {game: score for game, value in returns.items() if (score := human_normalized(game, value)) is not None}
-    summary = {"median": statistics.median(scores.values())} if scores else {}
+    scores = {}
     for name, weights in SUBSETS.items():
-        if weights.keys() <= scores.keys():
-            exponent = sum(weight * math.log10(1 + 100 * max(0, scores[game])) for game, weight in weights.items())
-            summary[name] = (10**exponent - 1) / 100
-    return summary
-
-
-def describe_summary(heading: str, returns: Mapping[str, float], runs: Mapping[str, int]) -> list[str]:
-    """Returns lines to print: ``heading``, each game's return and number of ``runs``, and the normalised median."""
-    lines = ["", f"{heading}:"]
-    width = max(map(len, returns))
-    for game, value in returns.items():
-        count = f"{runs[game]} run{'' if runs[game] == 1 else 's'}"
-        lines.append(f"  {game:<{width}}  {value:>11,.1f}  {human_normalized(game, value):>8.1%}  {count}")
-    summary = ", ".join(f"{name} {score:.1%}" for name, score in summarise(returns).items())
-    lines.append(f"  human-normalised: {summary}")
-    for name, weights in SUBSETS.items():
-        absent = [game for game in weights if game not in returns]
-        if len(absent) == 1:
-            lines.append(f"  {name} also needs {absent[0]}.")
-    return lines
+        if weights.keys() <= returns.keys():
+            percents = [100 * to_human_scale(game, np.asarray(returns[game])).clip(min=0) for game in weights]
+            exponent = np.dot(list(weights.values()), np.log10(1 + np.array(percents)))
+            scores[name] = (10**exponent - 1) / 100
+    return scores

@@ -7,12 +7,11 @@ from typing import Literal
 
 import numpy as np
 
+from zpala.results.estimates import t_quantile
 from zpala.runs.model_ranking import Outcome
 
-CONFIDENCE = 0.95
 ROUNDING = 1e-9  # Returns count as equal if they differ by less than this share of their size.
 ADVISED_EPISODES_MAX = 1_000
-_GRID_POINTS = 20_000
 _VERDICTS: dict[float, Literal["better", "worse", "not distinguishable"]] = {
     1.0: "better",
     -1.0: "worse",
@@ -153,13 +152,3 @@ def compare(agents: Sequence[Sequence[Outcome]], controller: Sequence[Outcome]) 
         worst=(float(returns[1 + agent, worst]), float(returns[0, worst])),
         worst_seed=None if seed is None else int(seed),
     )
-
-
-def t_quantile(degrees: int) -> float:
-    """Returns the two-sided critical value of Student's t distribution at the level ``CONFIDENCE``.
-
-    With t = sqrt(degrees) tan(x), the density of x is proportional to cos(x)^(degrees - 1).
-    """
-    edges = np.linspace(0.0, math.pi / 2, _GRID_POINTS)
-    mass = np.cumsum(np.cos((edges[:-1] + edges[1:]) / 2) ** (degrees - 1))
-    return math.sqrt(degrees) * math.tan(np.interp(CONFIDENCE * mass[-1], mass, edges[1:]))

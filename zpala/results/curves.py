@@ -3,7 +3,6 @@
 import csv
 import io
 import logging
-import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -11,22 +10,30 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from zpala.errors import ConfigError, RunDirectoryError, list_names
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.phases import LEARNING, Phase
 from zpala.results.atari_scores import experiment_of, game_name, protocol_of, recorded_environment
+from zpala.results.estimates import Vector, standard_error
 from zpala.results.metrics_index import CLUSTER_TIME, POINTS_MAX, MetricsIndex, number_of, thinned
+from zpala.results.output_files import text_cell, text_of
+from zpala.results.run_selection import (
+    NODES,
+    Experiment,
+    SelectedRun,
+    differences_between_games,
+    select_runs,
+    variant_labels,
+)
 from zpala.runs.absent_nodes import has_seen_end, run_ids
 from zpala.runs.directory import node_directories, read_facts
-from zpala.runs.manifest import Manifest, read_revisions
+from zpala.runs.manifest import Manifest, newest_manifest, read_revisions
 from zpala.runs.metrics_log import CONTROLLER_METRICS, EVAL, EVAL_CRASHED, EVAL_ENV_STEPS
 from zpala.runs.rendezvous import started_runs
 from zpala.system.paths import decode_text
 from zpala.system.user_code.file_importer import file_label
 
-RESAMPLES = 2_000  # number of resamples for a bootstrap interval
 NODE_RETURN = "charts/episodic_return"
 CLUSTER_RETURN = "charts/cluster_return"
 CRASHED = "charts/crashed_share"
@@ -45,10 +52,7 @@ NUMBER_COLUMNS = {
 }
 # A CSV file of several games also has these name columns.
 GAME_COLUMNS = ("game", "protocol")
-# A spreadsheet evaluates a cell that begins like this, unless an apostrophe precedes it.
-_FORMULA = re.compile(r"['\s]*[=+@-]")
 
-Vector = NDArray[np.float64]
 Row = Mapping[str, Any]
 
 _log = logging.getLogger(__name__)
@@ -116,6 +120,7 @@ class RunCurves:
     protocol: str = ""  # the Atari protocol; empty for other environments
     directories: tuple[Path, ...] = ()  # the directories of the nodes whose files are at hand
     node_count: int = 0  # It includes the nodes whose files are on other machines.
+    variant: str = ""  # the name of its variant in a study
 
     def coverage(self) -> list[str]:
         """Returns sentences that say what the curves cover, unless they are those of all nodes."""
@@ -147,35 +152,65 @@ def curve(node: str, rows: Sequence[Row]) -> Curve:
     return Curve(node, points)
 
 
-def read_runs(paths: Sequence[Path], labels: Sequence[str] = ()) -> list[RunCurves]:
-    """Reads run directories and CSV files, and labels the runs by the settings that differ.
+def read_runs(
+    paths: Sequence[Path],
+    labels: Sequence[str] = (),
+    *,
+    unfinished: bool = False,
+    warn: Callable[[str], None] = _log.warning,
+) -> list[RunCurves]:
+    """Reads studies, run directories and CSV files, and labels the runs by their variants or the settings that differ.
 
-    Runs that differ only in their seeds and Atari games get the same label. ``labels`` replaces the
-    distinct labels, in the order of the runs.
+    Runs that differ only in their seeds and games get the same label. ``labels`` replaces the distinct labels, in the
+    order of the runs. ``warn`` gets the lines that name the runs that are left out; see ``select_runs``.
     """
-    paths, waiting = started_runs(paths, "metrics.jsonl")
-    for message in waiting:
-        _log.warning("%s", message)
-    names_collide = len({path.resolve().name for path in paths}) < len(paths)
+    selected, warnings = select_runs(paths, unfinished=unfinished)
+    started, waiting = started_runs([run.path for run in selected], "metrics.jsonl")
+    warnings += waiting
+    names_collide = len({path.resolve().name for path in started}) < len(started)
     parts: list[RunCurves] = []
-    for path in paths:
-        if path.suffix.lower() == ".csv":
-            parts += _read_csv(path)
+    for source in selected:
+        if source.path not in started:
+            continue
+        if source.in_study:
+            try:
+                parts.append(_read_run_of_study(source))
+            except RunDirectoryError as error:
+                warnings.append(f"{source.name} is left out: {error}")
+        elif source.path.suffix.lower() == ".csv":
+            parts += _read_csv(source.path)
         else:
-            parts.append(read_run(path, whole_path=names_collide))
+            parts.append(read_run(source.path, whole_path=names_collide))
+    if not parts:
+        raise RunDirectoryError(warnings[-1])
     runs = _merge_machines(parts)
-    default_labels = iter(_labels([{**run.settings, "nodes": run.node_count} for run in runs if run.settings]))
-    runs = [replace(run, label=next(default_labels)) if run.settings else run for run in runs]
+    experiments = [
+        Experiment(run.variant, run.game, run.protocol, {**run.settings, NODES: run.node_count})
+        for run in runs
+        if run.settings
+    ]
+    default_labels = variant_labels(experiments)
+    for warning in (*warnings, *differences_between_games(experiments, default_labels)):
+        warn(warning)
+    runs = [replace(run, label=default_labels.pop(0)) if run.settings else run for run in runs]
     runs = _set_repeated_seeds_apart(runs)
     if not labels:
-        return runs
+        return _set_protocols_apart(runs)
     lines = list(dict.fromkeys(run.label for run in runs))
     if len(labels) != len(lines):
         raise ConfigError(
             f"--label: {len(labels)} label(s) for {len(lines)} line(s): {'; '.join(lines)}. "
             "Give one --label for each line, in this order, or none."
         )
-    return [replace(run, label=labels[lines.index(run.label)]) for run in runs]
+    return _set_protocols_apart([replace(run, label=labels[lines.index(run.label)]) for run in runs])
+
+
+def _read_run_of_study(source: SelectedRun) -> RunCurves:
+    run = read_run(source.path)
+    # Only the newest settings count, so that a seed that was added to an extended study repeats the earlier ones.
+    newest = newest_manifest(run.directories[0])
+    settings = _learning_settings([newest]) if newest else run.settings
+    return replace(run, label=source.name, name=source.name, variant=source.variant, settings=settings)
 
 
 def read_run(run: Path, whole_path: bool = False, index_of: Callable[[Path], MetricsIndex] = MetricsIndex) -> RunCurves:
@@ -272,26 +307,15 @@ def _are_one_run(one: RunCurves, other: RunCurves) -> bool:
     return has_same_hosts and one.facts == other.facts and len(set(nodes)) == len(nodes)
 
 
-def _labels(runs: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Returns labels such as "ppo, 4 nodes", with as few settings as tell the runs apart."""
-    chosen: list[str] = []
-    preferred = ("environment.id", "algorithm.name", "nodes", "preset")
-
-    def texts(names: Sequence[str]) -> list[str]:
-        return [", ".join(_setting_text(name, run.get(name)) for name in names) for run in runs]
-
-    for name in dict.fromkeys((*preferred, *(name for run in runs for name in run))):
-        if len(set(texts([*chosen, name]))) > len(set(texts(chosen))):
-            chosen.append(name)
-    return texts(chosen or ["nodes"])
-
-
-def _setting_text(name: str, value: object) -> str:
-    if name == "nodes":
-        return f"{value} node{'' if value == 1 else 's'}"
-    if name in ("environment.id", "algorithm.name", "preset"):
-        return str(value)
-    return f"{name.rpartition('.')[2]} {value}"
+def _set_protocols_apart(runs: Sequence[RunCurves]) -> list[RunCurves]:
+    """Adds the Atari protocol to a label that the user has given to runs of several protocols."""
+    protocols: dict[str, set[str]] = {}
+    for run in runs:
+        protocols.setdefault(run.label, set()).update(filter(None, [run.protocol]))
+    return [
+        replace(run, label=f"{run.label}, {run.protocol}") if run.protocol and len(protocols[run.label]) > 1 else run
+        for run in runs
+    ]
 
 
 def _set_repeated_seeds_apart(runs: Sequence[RunCurves]) -> list[RunCurves]:
@@ -326,8 +350,6 @@ def by_game(runs: Sequence[RunCurves]) -> dict[str, list[RunCurves]]:
 
 def title(runs: Sequence[RunCurves]) -> str:
     """Returns a plot title such as "CartPole-v1, 16 steps per update (A2C / PPO)". Seeds that differ are left out."""
-    if len(by_game(runs)) > 1:  # Each panel names its game, so the protocol takes the place of the id.
-        runs = [replace(run, facts=tuple(filter(None, (run.protocol, *run.facts[1:])))) for run in runs]
     runs = [run for run in runs if run.facts]
     if not runs:
         return ""
@@ -387,40 +409,26 @@ def mean_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector]
     return grid[has_value], np.nanmean(values[:, has_value], axis=0)
 
 
-def iqm_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector, Vector, Vector]:
-    """Returns x, the interquartile mean of runs' curves (x, y), and the ends of its 95 % interval.
-
-    The method is that of rliable (Agarwal et al. 2021, arXiv 2108.13264). The mean leaves out the
-    lowest and the highest quarter of the runs, rounded down. The interval reaches from percentile
-    2.5 to 97.5 of that mean over bootstrap resamples of the runs. x ends with the shortest run.
-    """
+def seeds_curve(points: Sequence[tuple[Vector, Vector]]) -> tuple[Vector, Vector, Vector]:
+    """Returns x, the mean of runs' curves (x, y), and its ``standard_error``. x ends with the shortest run."""
     known = [(x, y) for x, y in points if len(x)]
     grid = common_grid(known)
     if not len(grid):
-        return (np.empty(0),) * 4
+        return (np.empty(0),) * 3
     values = interpolated(grid, known)
-    resamples = np.random.default_rng(0).integers(0, len(known), (RESAMPLES, len(known)))
-    ends = [np.percentile(interquartile_mean(row[resamples]), (2.5, 97.5)) for row in values]
-    low, high = np.array(ends).T
-    return grid, interquartile_mean(values), low, high
+    return grid, values.mean(axis=-1), standard_error(values)
 
 
-def common_grid(points: Sequence[tuple[Vector, Vector]]) -> Vector:
-    """Returns evenly spaced x in the range that all curves (x, y) cover. It is empty if there is none."""
+def common_grid(points: Sequence[tuple[Vector, Vector]], count: int = POINTS_MAX) -> Vector:
+    """Returns ``count`` evenly spaced x in the range that all curves (x, y) cover. It is empty if there is none."""
     start = max((x[0] for x, _ in points), default=np.inf)
     end = min((x[-1] for x, _ in points), default=-np.inf)
-    return np.linspace(start, end, POINTS_MAX) if start <= end else np.empty(0)
+    return np.linspace(start, end, count) if start <= end else np.empty(0)
 
 
 def interpolated(grid: Vector, points: Sequence[tuple[Vector, Vector]]) -> Vector:
     """Returns the curves' values on the ``grid``, with a column for each curve."""
     return np.stack([np.interp(grid, x, y) for x, y in points], axis=1)
-
-
-def interquartile_mean(values: Vector) -> Vector:
-    count = values.shape[-1]
-    mean: Vector = np.sort(values, axis=-1)[..., count // 4 : count - count // 4].mean(axis=-1)
-    return mean
 
 
 def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
@@ -435,23 +443,14 @@ def csv_text(runs: Sequence[RunCurves], metric: str | None = None) -> str:
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     game_columns = GAME_COLUMNS if len(by_game(runs)) > 1 else ()
-    writer.writerow([*NAME_COLUMNS, *game_columns, *map(_text_cell, columns)])
+    writer.writerow([*NAME_COLUMNS, *game_columns, *map(text_cell, columns)])
     for run in runs:
         game = (run.game, run.protocol) if game_columns else ()
         for node_curve in run.curves:
-            names = [_text_cell(name) for name in (run.label, run.name, node_curve.node, *game)]
+            names = [text_cell(name) for name in (run.label, run.name, node_curve.node, *game)]
             for values in zip(*map(node_curve.metric, columns.values()), strict=True):
                 writer.writerow([*names, *map(_csv_field, values)])
     return text.getvalue()
-
-
-def _text_cell(text: str) -> str:
-    return f"'{text}" if _FORMULA.match(text) else text
-
-
-def _text_of(cell: str) -> str:
-    """Undoes ``_text_cell``."""
-    return cell.removeprefix("'") if _FORMULA.match(cell) else cell
 
 
 def _csv_field(value: np.float64) -> str:
@@ -469,8 +468,8 @@ def _read_csv(path: Path) -> list[RunCurves]:
         if not set(columns) <= set(reader.fieldnames or ()):
             raise RunDirectoryError(f"{path}: it lacks one of {','.join(columns)}. {advice}")
         for line in reader:
-            label, run, node, game, protocol = (_text_of(line.pop(name, "")) for name in NAME_COLUMNS + GAME_COLUMNS)
-            row = {NUMBER_COLUMNS.get(name) or _text_of(name): float(text or "nan") for name, text in line.items()}
+            label, run, node, game, protocol = (text_of(line.pop(name, "")) for name in NAME_COLUMNS + GAME_COLUMNS)
+            row = {NUMBER_COLUMNS.get(name) or text_of(name): float(text or "nan") for name, text in line.items()}
             runs.setdefault((label, run, game, protocol), {}).setdefault(node, []).append(row)
     except (OSError, ValueError, TypeError, csv.Error) as error:
         raise RunDirectoryError(f"{path}: can't be read ({error}). {advice}") from None

@@ -21,8 +21,8 @@ from zpala.environments.adapters.episode_metrics import metrics_of
 from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.errors import ConfigError, list_names
 from zpala.results.evaluate import CONTROLLER, cut_off_steps, has_declared_end
+from zpala.results.figures import COLOURS, GREY, check_picture, drawing
 from zpala.results.output_files import points_file, writing
-from zpala.results.plot import COLOURS, GREY, check_picture, drawing
 from zpala.results.rollouts import (
     PolicyStep,
     action_sampler,

@@ -1,4 +1,4 @@
-"""``zpala eval``: evaluates the average of the nodes' parameters, and on request the agent of every node.
+"""``zpala eval`` for one run: evaluates the average of the nodes' parameters, and on request the agent of every node.
 
 It also measures how far the nodes' parameters are from that average. It reads run directories and
 writes nothing. All agents get the same seeds, which differ from those of training. Each environment
@@ -9,6 +9,7 @@ than long ones.
 import json
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from types import MappingProxyType
@@ -47,9 +48,7 @@ from zpala.runs.metrics_log import format_number, format_return
 from zpala.runs.model_ranking import Outcome
 from zpala.runs.trained_models import (
     Parameters,
-    are_separate_runs,
     load_agents,
-    load_seeds,
     manifest_of,
     mean_parameters,
     wrapper_states_of,
@@ -139,7 +138,7 @@ class Evaluation:
         protocol: The conditions under which an Atari game was played, such as "sticky actions (0.25)", and
             those of training if they differ. It is "" for other environments.
         max_distance: The largest relative distance of a node's parameters from the mean of all nodes.
-        nodes: The names of the nodes whose parameters are in the average. It is empty for the runs of several seeds.
+        nodes: The names of the nodes whose parameters are in the average. It is empty in a ``Report``.
 
     Example:
         ```python
@@ -255,6 +254,7 @@ class EvaluationOptions:
     has_worked: bool = False  # If the environment is known to work, its failures count as transient and are retried.
     watch: Callable[[PlayedEpisodes], None] = _ignore  # called in every step and every wait
     all_nodes: bool = False  # whether the agent of each node plays, too
+    quiet: bool = False  # whether to hide the progress bar
 
 
 class EvaluatedAgent(NamedTuple):
@@ -276,28 +276,19 @@ def evaluate_runs(
 ) -> Evaluation:
     """Evaluates the average of the parameters of a run's nodes, or only the model of ``node``.
 
-    With the runs of several seeds, only the average of each run plays, and the last score has the
-    statistics over the seeds. The user's hand-written controller, if any, plays the same episodes, unless
-    ``players`` leaves it out.
+    ``runs`` has the directories of one run, from one or more of its machines. The user's hand-written controller, if
+    any, plays the same episodes, unless ``players`` leaves it out.
     """
     _check_device(options.device)
-    are_seeds = are_separate_runs(runs)
     max_distance = 0.0
-    if are_seeds:
-        if options.all_nodes:
-            raise ConfigError("--all-nodes compares the nodes of one run. Name only one, or leave out --all-nodes.")
-        by_seed, missing = load_seeds(runs, node, checkpoint, plays_as_stored=options.stochastic is None)
-        checkpoints = [saved for group in by_seed.values() for saved in group]
-        agents = [_average(f"seed {number}", group) for number, group in by_seed.items()]
-    else:
-        checkpoints, missing = load_agents(runs, node, checkpoint)
-        agents = [EvaluatedAgent(saved.node, saved.model, saved.wrapper_states) for saved in checkpoints]
-        if len(agents) > 1:
-            average = _average(MEAN, checkpoints)
-            max_distance = max(relative_distance(agent.parameters, average.parameters) for agent in agents)
-            # The average of nodes that have never averaged their models says nothing about any of them.
-            are_alike = manifest_of(*checkpoints).settings.get("gossip.enabled", True)
-            agents = [average] if are_alike and not options.all_nodes else [*agents, average]
+    checkpoints, missing = load_agents(runs, node, checkpoint)
+    agents = [EvaluatedAgent(saved.node, saved.model, saved.wrapper_states) for saved in checkpoints]
+    if len(agents) > 1:
+        average = EvaluatedAgent(MEAN, mean_parameters(checkpoints), wrapper_states_of(checkpoints))
+        max_distance = max(relative_distance(agent.parameters, average.parameters) for agent in agents)
+        # The average of nodes that have never averaged their models says nothing about any of them.
+        are_alike = manifest_of(*checkpoints).settings.get("gossip.enabled", True)
+        agents = [average] if are_alike and not options.all_nodes else [*agents, average]
     manifest = manifest_of(*checkpoints)
     if options.stochastic is None:
         options = replace(options, stochastic=manifest.samples_actions)
@@ -312,7 +303,8 @@ def evaluate_runs(
     env_steps = 0
     cut_off = 0
     warnings: set[str] = set()
-    with progress(f"evaluating {config.environment.label}") as advance:
+    bar = nullcontext(lambda text: None) if options.quiet else progress(f"evaluating {config.environment.label}")
+    with bar as advance:
 
         def show_progress(played: PlayedEpisodes) -> None:
             # Any episode may last far longer than the earlier ones, so a percentage would be a guess.
@@ -328,9 +320,7 @@ def evaluate_runs(
             watched = replace(options, has_worked=has_worked, watch=show_progress)
             settings = baseline if baseline and agent.is_controller else config
             played = play(settings, agent, watched, limit, manifest if agent is agents[-1] else None)
-            distance = 0.0
-            if not are_seeds:
-                distance = relative_distance(agent.parameters, agents[-1].parameters)
+            distance = relative_distance(agent.parameters, agents[-1].parameters)
             scores.append(_score(agent.name, played.episodes, distance, metric_filter))
             env_steps += played.env_steps
             cut_off += played.cut_off
@@ -338,13 +328,11 @@ def evaluate_runs(
     trained = scores[1:] if has_controller else scores
     comparison = None
     if has_controller and trained:
-        comparison = compare([score.outcomes for score in (trained if are_seeds else trained[-1:])], scores[0].outcomes)
+        comparison = compare([trained[-1].outcomes], scores[0].outcomes)
         if options.stochastic:  # ``zpala plot --episode`` repeats only greedy episodes.
             comparison = replace(comparison, worst_seed=None)
     if trained and not options.stochastic and _has_arguments_of_training(checkpoints, overrides):
-        warnings.update(_describe_gap(checkpoints, trained if are_seeds else trained[-1:]))
-    if are_seeds and len(trained) > 1:
-        scores.append(_score_of_seeds(trained))
+        warnings.update(_describe_gap(checkpoints, trained[-1]))
     game = game_name(config.environment)
     scores = [replace(score, human_normalized=human_normalized(game, score.mean)) for score in scores]
     if cut_off:
@@ -356,7 +344,7 @@ def evaluate_runs(
     warning = " ".join(sorted(warnings))
     greedy = not options.stochastic
     protocol = _describe_protocol(config.environment, manifest)
-    nodes = () if are_seeds else tuple(saved.node for saved in checkpoints)
+    nodes = tuple(saved.node for saved in checkpoints)
     return Evaluation(
         config.environment.id, greedy, tuple(scores), tuple(missing), warning, comparison, protocol, max_distance, nodes
     )
@@ -368,10 +356,10 @@ def _has_arguments_of_training(checkpoints: Sequence[Checkpoint], overrides: Map
     return not (has_curriculum or any(name.startswith("environment.args.") for name in overrides))
 
 
-def _describe_gap(checkpoints: Sequence[Checkpoint], scores: Sequence[Score]) -> list[str]:
-    """Returns a warning if the last training episodes have a far higher return than the greedy ones of ``scores``."""
+def _describe_gap(checkpoints: Sequence[Checkpoint], score: Score) -> list[str]:
+    """Returns a warning if the last training episodes have a far higher return than the greedy ones of ``score``."""
     training = np.array([episode[0] for saved in checkpoints for episode in _training_episodes(saved)], float)
-    greedy = np.array([outcome[RETURN] for score in scores for outcome in score.outcomes], float)
+    greedy = np.array([outcome[RETURN] for outcome in score.outcomes], float)
     if len(training) < GAP_EPISODES_MIN:
         return []
     error = max(training.std(), greedy.std()) * math.sqrt(1 / len(training) + 1 / len(greedy))
@@ -413,29 +401,6 @@ def _training_episodes(checkpoint: Checkpoint) -> Sequence[Sequence[Any]]:
 
 def _longest_episode(checkpoint: Checkpoint) -> int:
     return max((int(length) for _, length, *_ in _training_episodes(checkpoint)), default=0)
-
-
-def _average(name: str, checkpoints: Sequence[Checkpoint]) -> EvaluatedAgent:
-    return EvaluatedAgent(name, mean_parameters(checkpoints), wrapper_states_of(checkpoints))
-
-
-def _score_of_seeds(scores: Sequence[Score]) -> Score:
-    """Combines one score per training seed. Statistics are over their mean returns, since only runs are independent."""
-    means = np.array([score.mean for score in scores])
-    return Score(
-        node=f"{len(scores)} seeds",
-        episodes=sum(score.episodes for score in scores),
-        mean=float(means.mean()),
-        median=float(np.median(means)),
-        std=float(means.std(ddof=1)),
-        minimum=float(means.min()),
-        maximum=float(means.max()),
-        length=float(np.mean([score.length for score in scores])),
-        distance=0.0,
-        metrics=metric_means(score.metrics for score in scores),
-        crashed_share=float(np.mean([score.crashed_share for score in scores])),
-        outcomes=(),
-    )
 
 
 def relative_distance(parameters: Parameters, mean: Parameters) -> float:

@@ -1,5 +1,6 @@
-"""Writes the output file of ``zpala plot``, ``video`` or ``export``."""
+"""Writes the output file of ``zpala eval``, ``plot``, ``video`` or ``export``."""
 
+import re
 import secrets
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -7,6 +8,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from zpala.errors import RunDirectoryError
+
+# A spreadsheet evaluates a cell that begins like this, unless an apostrophe precedes it.
+_FORMULA = re.compile(r"['\s]*[=+@-]")
 
 
 @contextmanager
@@ -47,3 +51,13 @@ def points_file(plot: Path, first_columns: Sequence[str]) -> Path:
                 f"{points} has other data, and the points of {plot.name} would replace it. Choose another --out."
             )
     return points
+
+
+def text_cell(text: str) -> str:
+    """Returns ``text`` as a cell of a CSV file that a spreadsheet doesn't take for a formula."""
+    return f"'{text}" if _FORMULA.match(text) else text
+
+
+def text_of(cell: str) -> str:
+    """Undoes ``text_cell``."""
+    return cell.removeprefix("'") if _FORMULA.match(cell) else cell

@@ -30,9 +30,9 @@ from zpala.runs.checkpoints import (
 )
 from zpala.runs.code_trust import settings_of_agent
 from zpala.runs.directory import check_run_format, directory_name, node_directories, read_facts
-from zpala.runs.manifest import Manifest, describe_differences, parse_manifest
+from zpala.runs.manifest import Manifest, parse_manifest
 from zpala.runs.process_status import read_process_facts
-from zpala.runs.rendezvous import facts_of, started_runs
+from zpala.runs.rendezvous import facts_of
 from zpala.system.stdio import printable
 
 LATE_S = 600.0  # tolerated delay of a checkpoint, in addition to the wait for an update
@@ -137,45 +137,6 @@ def are_separate_runs(runs: Sequence[Path]) -> bool:
     ids = list(filter(None, (run_ids(nodes.values()) for nodes in models)))
     names = [name for nodes in models for name in nodes]
     return len(set(names)) < len(names) or any(ids[0].isdisjoint(other) for other in ids)
-
-
-def load_seeds(
-    runs: Sequence[Path], node: str | None = None, checkpoint: str | None = None, *, plays_as_stored: bool = True
-) -> tuple[dict[int, list[Checkpoint]], list[str]]:
-    """Loads runs that differ only in their seeds. Returns the checkpoints by seed, and messages about omitted ones.
-
-    With ``plays_as_stored``, the runs must also agree on whether they sample their actions.
-    """
-    by_seed: dict[int, list[Checkpoint]] = {}
-    runs, missing = started_runs(runs, "checkpoints/*")
-    first: Manifest | None = None
-    first_nodes = 0
-    for run in runs:
-        checkpoints, absent = load_agents([run], node, checkpoint)
-        manifest = manifest_of(*checkpoints)
-        first = first or manifest
-        differences = first.differences(manifest)
-        differences.pop("run.seed", None)
-        nodes = node_count(checkpoints)
-        first_nodes = first_nodes or nodes
-        if nodes != first_nodes:
-            differences["nodes"] = first_nodes, nodes
-        if differences:
-            raise RunDirectoryError(
-                f"{runs[0]} and {run} differ in more than their seeds: "
-                f"{describe_differences(differences)}. Evaluate one after the other."
-            )
-        if plays_as_stored and manifest.samples_actions != first.samples_actions:
-            raise RunDirectoryError(
-                f"only one of {runs[0]} and {run} samples its actions. Add --stochastic or --greedy to play them alike."
-            )
-        seed = manifest.settings["run.seed"]
-        if seed in by_seed:
-            missing.append(f"{run} repeats the settings and the seed ({seed}) of another run.")
-        else:
-            by_seed[seed] = checkpoints
-            missing += absent
-    return dict(sorted(by_seed.items())), missing
 
 
 def node_count(checkpoints: Sequence[Checkpoint]) -> int:
