@@ -43,6 +43,7 @@ if typing.TYPE_CHECKING:
     from zpala.rl.algorithms.ppo import PPO, PPOSettings
     from zpala.rl.algorithms.sac import SAC, SACSettings
     from zpala.rl.learning.algorithm import Algorithm, Capabilities, Context, Statistics
+    from zpala.rl.learning.extra_loss import LossBatch
     from zpala.rl.learning.hyperparameters import AlgorithmSettings, Schedule
     from zpala.rl.learning.off_policy import OffPolicy, ReplaySettings
     from zpala.rl.learning.optimizers import Optimizer, clip_gradient_norm
@@ -76,6 +77,7 @@ __all__ = [
     "Gossip",
     "Instance",
     "LoopEnv",
+    "LossBatch",
     "NStepQ",
     "NStepQSettings",
     "Network",
@@ -145,6 +147,7 @@ _NAMES_BY_MODULE = {
     "zpala.environments.adapters.instance_identity": ["Instance"],
     "zpala.environments.adapters.loop_env": ["LoopEnv"],
     "zpala.rl.learning.algorithm": ["Algorithm", "Context", "Capabilities", "Statistics"],
+    "zpala.rl.learning.extra_loss": ["LossBatch"],
     "zpala.rl.learning.hyperparameters": ["AlgorithmSettings", "Schedule"],
     "zpala.rl.learning.off_policy": ["OffPolicy", "ReplaySettings"],
     "zpala.rl.learning.optimizers": ["Optimizer", "clip_gradient_norm"],

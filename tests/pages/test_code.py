@@ -70,6 +70,7 @@ def test_no_code_is_left_out() -> None:
         "simulator.py",
         "network.py",
         "mine.py",
+        "idea.py",
         "plateau.py",
         "curriculum.py",
         "my_ring.py",

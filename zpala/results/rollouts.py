@@ -20,11 +20,10 @@ from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.environments.stepping.preflight import is_shipped
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.rl.action_spaces import Discrete
-from zpala.rl.algorithm_lookup import build_algorithm, find_algorithm
+from zpala.rl.algorithm_lookup import build_algorithm, network_for
 from zpala.rl.learning.algorithm import Algorithm, Context
 from zpala.rl.learning.optimizers import build_optimizer
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import build_network
 from zpala.rl.spec import EnvironmentSpec
 from zpala.runs.manifest import Manifest, check_observation_parts, make_manifest, warn_of_changes
 from zpala.runs.trained_models import Parameters
@@ -131,10 +130,9 @@ def compare_with_training(config: Config, spec: EnvironmentSpec, manifest: Manif
 
 def load_agent(config: Config, spec: EnvironmentSpec, parameters: Parameters, device: torch.device) -> Algorithm:
     """Builds the run's algorithm with ``parameters``, only to choose actions, not to train."""
-    heads = find_algorithm(config.algorithm.name).CAPABILITIES.heads
     try:
         with network_lock, torch.random.fork_rng(devices=[]):  # The environments may draw from that generator.
-            network = build_network(spec, config.network, heads, seed=config.run.seed)
+            network = network_for(config.algorithm, spec, config.network, config.run.seed)
         flat = FlatParameters(network, device)
         flat.load({name: torch.from_numpy(np.ascontiguousarray(array)) for name, array in parameters.items()})
     except (RuntimeError, ValueError) as error:

@@ -7,6 +7,7 @@ The user's algorithm is a subclass of ``Algorithm`` on this machine, in a file
 import difflib
 import inspect
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import torch
@@ -19,6 +20,11 @@ from zpala.rl.algorithms.ppo import PPO
 from zpala.rl.algorithms.sac import SAC
 from zpala.rl.learning.algorithm import Algorithm, Capabilities, Context
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
+from zpala.rl.learning.policy_gradient_base import PolicyGradient, has_extra_loss
+from zpala.rl.models.networks import ActorCritic, Network, build_network
+from zpala.rl.models.settings import NetworkConfig
+from zpala.rl.models.user_network import unshared, why_not_flat
+from zpala.rl.spec import EnvironmentSpec
 from zpala.system.user_code.imports import AttributeNotFound, load, raised_at
 from zpala.system.user_code.references import CodeReference
 
@@ -83,6 +89,55 @@ def find_algorithm(name: str) -> type[Algorithm]:
                 f"To keep all that it declares, write CAPABILITIES = {base.__name__}.CAPABILITIES"
             )
     return algorithm_class
+
+
+def runs_shipped_steps(name: str) -> bool:
+    """Returns whether the algorithm ``name`` is a shipped one, or only adds a term to the loss of one.
+
+    Only then are CUDA graphs, overlap and the reuse of activations known to leave its results unchanged.
+    """
+    algorithm_class = find_algorithm(name)
+    if name in ALGORITHMS or not has_extra_loss(algorithm_class):
+        return name in ALGORITHMS
+    base = PPO if issubclass(algorithm_class, PPO) else A2C
+    functions = inspect.getmembers(base, inspect.isfunction)
+    methods = {method for method, _ in functions if not method.startswith("__")} - {"extra_loss"}
+    return all(getattr(algorithm_class, method, None) is getattr(base, method) for method in methods)
+
+
+def network_for(
+    settings: AlgorithmSettings, spec: EnvironmentSpec, config: NetworkConfig, seed: int, *, channels_last: bool = False
+) -> Network:
+    """Builds the network of the algorithm that ``settings`` name, with its ``extra_module``; see ``build_network``."""
+    algorithm_class = find_algorithm(settings.name)
+    network = build_network(spec, config, algorithm_class.CAPABILITIES.heads, seed=seed, channels_last=channels_last)
+    if issubclass(algorithm_class, PolicyGradient) and isinstance(network, ActorCritic):
+        with torch.random.fork_rng(devices=[]):
+            torch.default_generator.manual_seed(seed)
+            _add_extra_module(network, algorithm_class, settings, spec)
+    return network
+
+
+def _add_extra_module(
+    network: ActorCritic, algorithm_class: type[PolicyGradient], settings: AlgorithmSettings, spec: EnvironmentSpec
+) -> None:
+    create: Any = partial(algorithm_class.extra_module, settings, network.policy.in_features, spec)
+    place = f"{settings.label}: extra_module"
+    if inspect.isfunction(inspect.getattr_static(algorithm_class, "extra_module")):
+        raise ConfigError(f"{place} runs before the algorithm exists. Write @classmethod above it.")
+    try:
+        module = create()
+        if isinstance(module, torch.nn.Module):
+            module = unshared(create)
+    except Exception as error:
+        raise ConfigError(f"{place} failed: {type(error).__name__}: {error}{raised_at(error)}") from error
+    if module is None:
+        return
+    if not isinstance(module, torch.nn.Module):
+        raise ConfigError(f"{place} returned a {type(module).__name__}. Return one module, such as an nn.ModuleDict.")
+    if problem := why_not_flat(module):
+        raise ConfigError(f"{place}: {problem}.")
+    network.extra_module = module
 
 
 def build_algorithm(context: Context) -> Algorithm:

@@ -1,9 +1,18 @@
-"""Rejects unsupported combinations of algorithm, action space and network before a run starts."""
+"""Rejects unsupported combinations of algorithm, action space and network before a run starts.
+
+It also rejects the overrides that a shipped algorithm would never call, because they would have no effect in silence.
+"""
+
+import inspect
+from collections.abc import Callable
+from types import CodeType
+from typing import Any
 
 from zpala.errors import ConfigError
 from zpala.rl.action_spaces import Box, Discrete
 from zpala.rl.algorithm_lookup import ALGORITHMS
 from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.policy_gradient_base import PolicyGradient
 from zpala.rl.models.settings import NetworkConfig
 from zpala.rl.spec import EnvironmentSpec
 
@@ -12,6 +21,7 @@ def refuse_combinations(
     name: str, algorithm_class: type[Algorithm], spec: EnvironmentSpec, network: NetworkConfig
 ) -> None:
     """Raises ConfigError if the algorithm ``name`` doesn't support the actions or the network."""
+    _refuse_unused_overrides(name, algorithm_class)
     learns_action_values = algorithm_class.CAPABILITIES.heads == "action_values"
     has_twin_critics = algorithm_class.CAPABILITIES.heads == "twin_critics"
     has_lstm = network.lstm_size > 0
@@ -72,6 +82,46 @@ def refuse_combinations(
     for is_broken, message in rules:
         if is_broken:
             raise ConfigError(message)
+
+
+def _refuse_unused_overrides(name: str, algorithm_class: type[Algorithm]) -> None:
+    base = next((base for base in ALGORITHMS.values() if issubclass(algorithm_class, base)), None)
+    if base is None:
+        return
+    has_hook = issubclass(base, PolicyGradient)
+    for method in ("minimize",) if has_hook else ("minimize", "extra_loss", "extra_module"):
+        is_overridden = getattr(algorithm_class, method, None) is not getattr(base, method, None)
+        if is_overridden and not _is_called(method, algorithm_class, base):
+            advice = "define extra_loss" if has_hook else "subclass A2C or PPO, or write your own update"
+            raise ConfigError(
+                f"algorithm.name: {name} defines {method}, which {base.__name__} never calls. "
+                f"To add a term to the loss, {advice}."
+            )
+
+
+def _is_called(method: str, algorithm_class: type[Algorithm], base: type[Algorithm]) -> bool:
+    """Returns whether another of the user's methods, or a function that one of them calls, mentions ``method``."""
+    pending: list[Callable[..., Any]] = [
+        function
+        for name, function in inspect.getmembers(algorithm_class, inspect.isfunction)
+        if name != method and function is not getattr(base, name, None)
+    ]
+    seen = set()
+    while pending:
+        function = inspect.unwrap(pending.pop())
+        if function in seen or not inspect.isfunction(function):
+            continue
+        seen.add(function)
+        names = _names_in(function.__code__)
+        if method in names:
+            return True
+        pending += [value for value in map(function.__globals__.get, names) if inspect.isfunction(value)]
+    return False
+
+
+def _names_in(code: CodeType) -> set[str]:
+    nested = [_names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType)]
+    return set(code.co_names).union(*nested)
 
 
 def _algorithms_with(heads: str) -> str:

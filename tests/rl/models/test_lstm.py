@@ -147,7 +147,7 @@ def test_a_rollout_equals_playing_every_game_step_by_step(mode: str, separate: b
     resets, games = 0, 0
     for _ in range(3):
         play(agent, environments, rollout, groups=groups)
-        outputs, values = agent._forward(agent._fixed(rollout))
+        outputs, values, *_ = agent._forward(agent._fixed(rollout))
         for t in range(5):
             for n in range(4):
                 if begins[n]:

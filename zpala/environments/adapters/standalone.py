@@ -56,7 +56,8 @@ class FirstOfVector(gymnasium.Env[Any, Any]):
 
     def step(self, action: Any) -> tuple[Any, float, bool, bool, dict[str, Any]]:
         count = self.vector.num_envs
-        actions = concatenate(self.action_space, [action] * count, create_empty_array(self.action_space, count))
+        empty: Any = create_empty_array(self.action_space, count)
+        actions = concatenate(self.action_space, [action] * count, empty)
         observations, rewards, terminated, truncated, infos = self.vector.step(actions)
         observation = self._first(observations)
         info = infos[0]

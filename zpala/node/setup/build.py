@@ -29,7 +29,7 @@ from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.setup.experience_log import log_replay_bytes
 from zpala.node.setup.ignored_settings import refuse_unusable_network
 from zpala.node.setup.sharing_strategy import steps_unevenly, why_no_log_replay
-from zpala.rl.algorithm_lookup import ALGORITHMS, build_algorithm, find_algorithm
+from zpala.rl.algorithm_lookup import ALGORITHMS, build_algorithm, find_algorithm, network_for, runs_shipped_steps
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.compatibility import refuse_combinations
 from zpala.rl.learning.acting_copy import ActingCopy
@@ -41,7 +41,7 @@ from zpala.rl.learning.off_policy import OffPolicy, ReplaySettings
 from zpala.rl.learning.optimizers import build_optimizer
 from zpala.rl.learning.replay_buffer import bytes_needed
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.models.networks import Network, build_network
+from zpala.rl.models.networks import Network
 from zpala.rl.models.settings import NETWORK_NAMES
 from zpala.rl.seeding import torch_seed
 from zpala.rl.spec import EnvironmentSpec
@@ -87,7 +87,7 @@ def create_algorithm(
     # Only built-in one-step algorithms reuse the activations of acting, because a subclass may learn differently. A GPU
     # recomputes activations faster than it stores them. With asynchronous collection, some would come from older
     # parameters.
-    is_one_step = settings.name in ALGORITHMS and ALGORITHMS[settings.name].CAPABILITIES.one_step
+    is_one_step = runs_shipped_steps(settings.name) and find_algorithm(settings.name).CAPABILITIES.one_step
     reuses = is_one_step and device.type == "cpu" and not steps_unevenly(config)
     steps = _steps_per_update(config)
     acts_ahead = overlaps(config, has_gpu=device.type == "cuda")
@@ -115,7 +115,7 @@ def overlaps(config: Config, *, has_gpu: bool) -> bool:
     settings = config.algorithm
     is_wanted = has_gpu if config.node.overlap == "auto" else config.node.overlap
     # A copy of the user's algorithm or network might lack a state that learning changes.
-    is_built_in = settings.name in ALGORITHMS and config.network.name in NETWORK_NAMES
+    is_built_in = runs_shipped_steps(settings.name) and config.network.name in NETWORK_NAMES
     allows_lag = isinstance(settings, A2CSettings) and settings.envs_per_step is not None
     return is_wanted and is_built_in and allows_lag and not config.environment.worker_count
 
@@ -128,7 +128,7 @@ def create_executor(
     # Only built-in code is known to support CUDA graphs.
     if (
         config.node.compile is not False
-        and config.algorithm.name in ALGORITHMS
+        and runs_shipped_steps(config.algorithm.name)
         and config.network.name in NETWORK_NAMES
     ):
         return GraphExecutor(CudaRecorder(flat.parameters.device), flat.learning)
@@ -167,14 +167,8 @@ def _build_network(config: Config, spec: EnvironmentSpec, device: torch.device) 
     refuse_combinations(config.algorithm.label, algorithm_class, spec, config.network)
     try:
         with network_lock:
-            network = build_network(
-                spec,
-                config.network,
-                algorithm_class.CAPABILITIES.heads,
-                seed=config.run.seed,
-                # This is faster on the CPU. The parameters keep their layout.
-                channels_last=device.type == "cpu",
-            )
+            channels_last = device.type == "cpu"  # This is faster on the CPU. The parameters keep their layout.
+            network = network_for(config.algorithm, spec, config.network, config.run.seed, channels_last=channels_last)
     except ValueError as error:
         raise ConfigError(f"network: {error}") from error
     refuse_unusable_network(config, spec, network)

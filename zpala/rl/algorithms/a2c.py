@@ -29,6 +29,7 @@ from zpala.rl.learning.optimizers import apply_step, backward_and_clip
 from zpala.rl.learning.policy_gradient_base import (
     BEGINS,
     LOG_PROBABILITIES,
+    OBSERVATIONS,
     STATES,
     PolicyGradient,
     PolicyGradientSettings,
@@ -119,6 +120,8 @@ class A2C(PolicyGradient):
         """Makes ``steps_per_update`` optimiser steps, unless the rollout has no valid step."""
         if not rollout.valid.any():
             return Statistics(True, {})
+        if self._extra is not None:
+            self._extra.progress.fill_(progress)
         if self._lags or self.executor.RECORDS:
             results = self._update_on_device(rollout, learning_rate, progress)
             finite = bool(np.isfinite(results[:2]).all())
@@ -126,7 +129,11 @@ class A2C(PolicyGradient):
             results = self.executor.learn(self._gradient, self._batch(rollout), self._fixed(rollout)).tolist()
             finite = apply_step(results, self.flat, self.optimizer, learning_rate)
         _, grad_norm, *numbers = results
-        named = {"approx_kl": numbers.pop()} if self._lags else {}
+        named: dict[str, float] = {}
+        if self._extra is not None:
+            numbers, named = self._extra.split(numbers)
+        if self._lags:
+            named["approx_kl"] = numbers.pop()
         return Statistics(finite, dict(zip(self.STATISTICS, (*numbers, grad_norm), strict=True)) | named)
 
     def _update_on_device(self, rollout: Rollout, learning_rate: float, progress: float) -> list[float]:
@@ -145,7 +152,8 @@ class A2C(PolicyGradient):
             rollout.observations[-1],
             plan,
         )
-        results = self.executor.run(self._steps, inputs, self._fixed(rollout), optimizer.variant)
+        variant = optimizer.variant if self._extra is None else (optimizer.variant, self._extra.variant())
+        results = self.executor.run(self._steps, inputs, self._fixed(rollout), variant)
         optimizer.count_planned(len(plan))
         self.while_learning()
         means: list[float] = results.tolist()
@@ -177,7 +185,8 @@ class A2C(PolicyGradient):
         ``fixed`` has the rollout's observations and ``extra`` tensors, on the device.
         """
         settings = self.settings
-        outputs, values = self._forward(fixed)
+        forward = self._forward(fixed)
+        outputs, values = forward[:2]
         evaluated = self.policy.evaluate(outputs, batch.actions.flatten(0, 1))
         valid = batch.valid.flatten()
         discount = discounts(batch.terminated, batch.truncated, settings.gamma)
@@ -197,8 +206,20 @@ class A2C(PolicyGradient):
             entropy_coefficient = entropy_coefficient * factor
         loss = a2c_loss(evaluated, values, returns, valid, settings, entropy_coefficient)
         total = self._with_penalty(loss.total, outputs, returns - values.detach(), valid)
+        logged: list[Tensor] = []
+        if self._extra is not None:
+            cells = {name: getattr(batch, name) for name in ("actions", "rewards", "terminated", "truncated", "valid")}
+            total, logged = self._with_extra_loss(
+                total,
+                forward,
+                len(batch.rewards),
+                observations=fixed[OBSERVATIONS].flatten(0, 1),
+                returns=returns,
+                extra={name: fixed[name].flatten(0, 1) for name in self.per_step()},
+                **{name: tensor.flatten(0, 1) for name, tensor in cells.items()},
+            )
         explained = explained_variance(values.detach(), returns, valid)
-        statistics = (loss.policy, loss.value, loss.entropy, explained, *divergence)
+        statistics = (loss.policy, loss.value, loss.entropy, explained, *divergence, *logged)
         return backward_and_clip(self.flat, total, self.max_grad_norm, statistics)
 
 

@@ -54,7 +54,7 @@ from zpala.rl.learning.policy_gradient_base import (
 )
 from zpala.rl.learning.returns import ReturnInputs, discounts, lambda_returns, mean_weights
 from zpala.rl.models.distributions import LogProbsAndEntropy
-from zpala.rl.models.networks import ActorCriticOutput
+from zpala.rl.models.networks import ForwardPass
 from zpala.rl.rollout import PerStep, Rollout
 
 # An update stops when the approximate KL divergence exceeds this multiple of ``target_kl``. The
@@ -71,6 +71,8 @@ ACTIONS = "actions"
 RETURNS = "returns"
 WEIGHTS = "importance weights"  # The space avoids a name clash with a subclass's tensors.
 LOSS_INPUTS = ACTIONS, LOG_PROBABILITIES, VALUES, RETURNS, WEIGHTS
+# Only ``extra_loss`` needs these fields of ``ReturnInputs``. The values are their names among the other tensors.
+OUTCOMES = {field: f"rollout's {field}" for field in ("rewards", "terminated", "truncated")}
 
 # Names of the statistics of one minibatch: the terms of ``PPOLossTerms``, then the gradient's norm.
 STATISTICS = ("policy_loss", "value_loss", "entropy", "approx_kl", "clip_fraction", "grad_norm")
@@ -156,7 +158,7 @@ class PPO(PolicyGradient):
             if self.network.state_size:
                 output = self._unroll(columns, fixed)
             else:
-                output = self.network(fixed[OBSERVATIONS][:, columns].flatten(0, 1))
+                output = self.network.forward_pass(fixed[OBSERVATIONS][:, columns].flatten(0, 1))
             evaluated = self.policy.evaluate(output.policy, actions[:, columns].flatten(0, 1))
             fixed[VALUES][:, columns] = output.values.view(rollout.num_steps, -1)
             fixed[LOG_PROBABILITIES][:, columns] = evaluated.log_probabilities.view(rollout.num_steps, -1)
@@ -185,14 +187,22 @@ class PPO(PolicyGradient):
         fixed[ACTIONS] = self.executor.hold(ACTIONS, batch.actions)
         if rollout.reused.any():
             fixed[WEIGHTS] = self.executor.hold(WEIGHTS, rollout.weights)
+        if self._extra is not None:
+            self._extra.progress.fill_(progress)
+            fixed |= {name: self.executor.hold(name, getattr(batch, field)) for field, name in OUTCOMES.items()}
 
-        sums = dict.fromkeys(STATISTICS, 0.0)
+        sums: dict[str, float] = {}
         num_minibatches = 0
         finite = True
         for minibatch in self._minibatches(rollout, progress):
-            results = self.executor.learn(self._gradient, minibatch, fixed).tolist()
+            logged: dict[str, float] = {}
+            if self._extra is None:
+                results = self.executor.learn(self._gradient, minibatch, fixed).tolist()
+            else:
+                numbers = self.executor.run(self._gradient, minibatch, fixed, self._extra.variant()).tolist()
+                results, logged = self._extra.split(numbers)
             _, grad_norm, *loss_terms = results
-            statistics = dict(zip(STATISTICS, (*loss_terms, grad_norm), strict=True))
+            statistics = dict(zip(STATISTICS, (*loss_terms, grad_norm), strict=True), **logged)
             kl = statistics["approx_kl"]
             if settings.target_kl is not None and kl > KL_TOLERANCE * settings.target_kl:
                 break
@@ -200,7 +210,7 @@ class PPO(PolicyGradient):
             finite = apply_step(results, self.flat, self.optimizer, learning_rate)
             num_minibatches += 1
             for name, number in statistics.items():
-                sums[name] += number
+                sums[name] = sums.get(name, 0.0) + number
             if not finite:
                 break
 
@@ -277,21 +287,38 @@ class PPO(PolicyGradient):
         ``fixed`` has the whole rollout's tensors on the device, from which ``minibatch`` selects.
         """
         indices = minibatch.indices
-        names = [name for name in LOSS_INPUTS if name in fixed]
+        observations = None
         if self.network.state_size:
             output = self._unroll(indices, fixed)
-            steps = {name: fixed[name][:, indices].flatten(0, 1) for name in names}
         else:
             # ``index_select`` copies whole rows, whereas indexing would copy images byte by byte.
-            output = self.network(fixed[OBSERVATIONS].flatten(0, 1).index_select(0, indices))
-            steps = {name: fixed[name].flatten(0, 1)[indices] for name in names}
+            observations = fixed[OBSERVATIONS].flatten(0, 1).index_select(0, indices)
+            output = self.network.forward_pass(observations)
+        steps = {name: self._select(fixed[name], indices) for name in LOSS_INPUTS if name in fixed}
         evaluated = self.policy.evaluate(output.policy, steps[ACTIONS])
         loss = ppo_loss(evaluated, output.values, steps, minibatch, self.settings, self._entropy_coefficient)
         total = self._with_penalty(loss.total, output.policy, steps[RETURNS] - steps[VALUES], minibatch.valid)
-        return backward_and_clip(self.flat, total, self.max_grad_norm, loss[1:])
+        logged: list[Tensor] = []
+        if self._extra is not None:
+            total, logged = self._with_extra_loss(
+                total,
+                output,
+                len(fixed[RETURNS]) if self.network.state_size else 1,
+                observations=self._select(fixed[OBSERVATIONS], indices) if observations is None else observations,
+                actions=steps[ACTIONS],
+                returns=steps[RETURNS],
+                valid=minibatch.valid,
+                extra={name: self._select(fixed[name], indices) for name in self.per_step()},
+                **{field: self._select(fixed[name], indices) for field, name in OUTCOMES.items()},
+            )
+        return backward_and_clip(self.flat, total, self.max_grad_norm, (*loss[1:], *logged))
 
-    def _unroll(self, columns: Tensor, fixed: Fixed) -> ActorCriticOutput:
-        return self.network.unroll(*(fixed[name][:, columns] for name in (OBSERVATIONS, BEGINS, STATES_BEFORE)))
+    def _select(self, cells: Tensor, indices: Tensor) -> Tensor:
+        """Returns the steps [B, ...] of a minibatch, from the rollout's ``cells`` [T, N, ...]."""
+        return cells[:, indices].flatten(0, 1) if self.network.state_size else cells.flatten(0, 1)[indices]
+
+    def _unroll(self, columns: Tensor, fixed: Fixed) -> ForwardPass:
+        return self.network.unrolled_pass(*(fixed[name][:, columns] for name in (OBSERVATIONS, BEGINS, STATES_BEFORE)))
 
     def shortest_rollout(self) -> int | None:
         """Returns twice GAE's horizon 1 / (1 - gamma lambda), with a lower bound, and at most ``num_steps``."""

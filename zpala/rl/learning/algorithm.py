@@ -229,7 +229,8 @@ class Algorithm(ABC):
     def minimize(self, loss: Tensor, learning_rate: float, **logged: Tensor) -> Statistics:
         """Makes one optimiser step on the scalar ``loss``, if it and its gradient are finite.
 
-        The step trains only ``network``. Any other module needs an optimiser of its own.
+        Your own ``update`` or ``learn`` calls it. The shipped algorithms don't; to change their loss, see
+        ``A2C.extra_loss``. The step trains only ``network``. Any other module needs an optimiser of its own.
         The result has the scalars ``logged``, and ``grad_norm``, the norm before clipping.
         """
         self.flat.set_gradients(loss)

@@ -8,20 +8,22 @@ step of the sequence.
 
 import math
 from functools import cached_property
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import torch
 from pydantic import Field
-from torch import Tensor
+from torch import Tensor, nn
 
 from zpala.rl.learning.algorithm import Algorithm, Capabilities, Context
 from zpala.rl.learning.executor import Fixed
+from zpala.rl.learning.extra_loss import ExtraLoss, LossBatch
 from zpala.rl.learning.hyperparameters import AlgorithmSettings, Weight, value_at
 from zpala.rl.learning.returns import ReturnInputs, ValueInputs, batch_of, mean_weights
-from zpala.rl.models.networks import ActorCritic, ActorCriticOutput
+from zpala.rl.models.networks import ActorCritic, ForwardPass
 from zpala.rl.models.residual_policy import ResidualGaussian
 from zpala.rl.rollout import PerStep, Rollout
+from zpala.rl.spec import EnvironmentSpec
 
 # Names of the tensors that ``act`` stores in ``rollout.extra`` if ``per_step`` lists them.
 STATES = "states"  # the LSTM's state after the step
@@ -104,6 +106,35 @@ class PolicyGradient(Algorithm):
         if settings.scale_rewards:
             self.keep("_reward_squares")
             self.keep("_reward_count")
+        self._extra = ExtraLoss(self, self.extra_loss) if has_extra_loss(type(self)) else None
+
+    @classmethod
+    def extra_module(cls, settings: Any, features: int, spec: EnvironmentSpec) -> nn.Module | None:
+        """A hook that creates your own layers for ``extra_loss``, which finds them in ``self.network.extra_module``.
+
+        They are a part of the network: the optimiser trains them, nodes average them, and checkpoints have them.
+        They don't change the initial weights of the other layers.
+
+        Args:
+            settings: An instance of ``Settings``.
+            features: The size F of ``LossBatch.features``.
+            spec: The environment's ``observation_shape`` and ``actions``. Discrete actions have their number in ``n``.
+        """
+        return None
+
+    def extra_loss(self, batch: LossBatch) -> Tensor | None:
+        """A hook that returns a scalar, which is added to the loss of every optimiser step. None adds nothing.
+
+        The scalar is logged as ``losses/extra_loss``. On a GPU, the hook becomes a part of a CUDA graph, which replays
+        its tensor operations without its Python code. So keep any state in tensors, and change these in place.
+
+        Example:
+            ```python
+            def extra_loss(self, batch):
+                return 0.01 * batch.mean(batch.features.abs().mean(-1))
+            ```
+        """
+        return None
 
     def per_step(self) -> dict[str, PerStep]:
         """Declares the rollout's extra tensors: an LSTM's states, and a squashed policy's samples before tanh."""
@@ -233,13 +264,25 @@ class PolicyGradient(Algorithm):
         spread = torch.dot((advantages - torch.dot(advantages, weights)).abs(), weights)
         return loss + spread * self.policy.penalty(outputs, weights)
 
-    def _forward(self, fixed: Fixed) -> ActorCriticOutput:
+    def _with_extra_loss(
+        self, loss: Tensor, forward: ForwardPass, num_steps: int, **steps: Any
+    ) -> tuple[Tensor, list[Tensor]]:
+        """Returns ``loss`` plus the user's term, and its values to log. ``steps`` has the rest of a ``LossBatch``."""
+        assert self._extra is not None  # noqa: S101
+        batch = LossBatch(**forward._asdict(), **steps, progress=self._extra.progress, num_steps=num_steps)
+        return self._extra.add_to(loss, batch)
+
+    def _forward(self, fixed: Fixed) -> ForwardPass:
         """Runs the network on all T * N steps of a rollout. ``fixed`` has the rollout's tensors on the device."""
         observations = fixed[OBSERVATIONS]
         with self._learning():
             if not self.network.state_size:
-                return cast(ActorCriticOutput, self.network(observations.flatten(0, 1)))
-            return self.network.unroll(observations, fixed[BEGINS], fixed[STATES_BEFORE])
+                return self.network.forward_pass(observations.flatten(0, 1))
+            return self.network.unrolled_pass(observations, fixed[BEGINS], fixed[STATES_BEFORE])
+
+
+def has_extra_loss(algorithm: type[Algorithm]) -> bool:
+    return getattr(algorithm, "extra_loss", PolicyGradient.extra_loss) is not PolicyGradient.extra_loss
 
 
 def _ends_sequence(rollout: Rollout, t: int | slice) -> Tensor:

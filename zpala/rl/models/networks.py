@@ -221,6 +221,15 @@ class ActorCriticOutput(NamedTuple):
     values: Tensor  # f32[B]
 
 
+class ForwardPass(NamedTuple):
+    """An actor-critic's outputs for B observations, and the inputs of its two heads."""
+
+    policy: Tensor  # f32[B, P]
+    values: Tensor  # f32[B]
+    features: Tensor  # f32[B, F]
+    critic_features: Tensor  # f32[B, F]
+
+
 class RecurrentOutput(NamedTuple):
     """A recurrent actor-critic's policy outputs, values and new LSTM state after one step."""
 
@@ -238,6 +247,7 @@ class ActorCritic(Network):
     Attributes:
         distribution: The object that turns policy outputs into actions and log-probabilities.
         state_size: The number S of floats in one environment's LSTM state, or 0 without an LSTM.
+        extra_module: The result of the algorithm's ``extra_module``, if it has one.
 
     Example:
         ```python
@@ -245,6 +255,8 @@ class ActorCritic(Network):
         actions = network.distribution.choose(policy, sampler=None)  # The most probable ones.
         ```
     """
+
+    extra_module: nn.Module
 
     def __init__(
         self,
@@ -280,11 +292,15 @@ class ActorCritic(Network):
 
     def forward(self, observation: Tensor) -> ActorCriticOutput:
         """Returns the action distribution's parameters f32[B, P], and the state values f32[B]."""
+        return ActorCriticOutput(*self.forward_pass(observation)[:2])
+
+    def forward_pass(self, observation: Tensor) -> ForwardPass:
+        """Returns the two results of ``forward``, and then the inputs f32[B, F] of the two heads."""
         x = self.inputs(observation)
         features = self.trunk(x)
         policy = self._policy(features, observation)
         value_features = features if self.critic is None else self.critic(x)
-        return ActorCriticOutput(policy, self.value(value_features).squeeze(-1))
+        return ForwardPass(policy, self.value(value_features).squeeze(-1), features, value_features)
 
     def policies(self, observation: Tensor) -> Tensor:
         """Returns the policy's logits, or its means and log standard deviations, as f32[B, P]."""
@@ -327,13 +343,18 @@ class ActorCritic(Network):
         Returns:
             The policy outputs f32[T * N, P] and the values f32[T * N].
         """
+        return ActorCriticOutput(*self.unrolled_pass(observations, begins, states)[:2])
+
+    def unrolled_pass(self, observations: Tensor, begins: Tensor, states: Tensor) -> ForwardPass:
+        """Returns the two results of ``unroll``, and then the inputs f32[T * N, F] of the two heads."""
         flat = observations.flatten(0, 1)
         x = self.inputs(flat)
         features = [
             core(trunk(x).view(*begins.shape, -1), begins, part).flatten(0, 1)
             for core, trunk, part in self._cores_with_inputs(states)
         ]
-        return ActorCriticOutput(self._policy(features[0], flat), self.value(features[-1]).squeeze(-1))
+        policy = self._policy(features[0], flat)
+        return ForwardPass(policy, self.value(features[-1]).squeeze(-1), features[0], features[-1])
 
     @torch.no_grad()
     def _centre_actions(self, space: Box) -> None:
@@ -353,7 +374,10 @@ class ActorCritic(Network):
         trunk = self._describe_trunk("" if self.critic is None else "2 x ")
         core = f", lstm {self.core.size}" if self.core is not None else ""
         std = "" if self.log_std_head is None else " with state-dependent std"
-        return f"{trunk}{core}, policy {self.distribution.describe()}{std}, value 1"
+        extra = ""
+        if hasattr(self, "extra_module"):
+            extra = f", extra {sum(parameter.numel() for parameter in self.extra_module.parameters())} parameters"
+        return f"{trunk}{core}, policy {self.distribution.describe()}{std}, value 1{extra}"
 
     def _cores_with_inputs(self, state: Tensor) -> Iterator[tuple[LSTM, Trunk, Tensor]]:
         """Returns each LSTM with its trunk and its part of ``state``, the policy's first."""

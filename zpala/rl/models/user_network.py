@@ -53,7 +53,7 @@ class UserTrunk(Trunk):
                 f"{name}: {reference.place} has no subclass of torch.nn.Module called {reference.attribute!r}"
             )
         try:
-            self.module = _unshared(lambda: make(shape, **args))
+            self.module = unshared(lambda: make(shape, **args))
         except Exception as error:
             raise ConfigError(
                 f"can't create {name} with the shape {shape} and {args or 'no arguments'}: "
@@ -115,17 +115,9 @@ class UserTrunk(Trunk):
             refuse("forward returned NaN or infinity for observations between 0 and 1")
 
         # Check that all state fits into the flat vector.
-        parameters = dict(self.module.named_parameters(remove_duplicate=False))
-        if buffers := [name for name in self.module.state_dict() if name not in parameters]:
-            refuse(
-                f"{buffers[0]} is a buffer, and nodes average and save only parameters. "
-                "Use LayerNorm or GroupNorm instead of BatchNorm, "
-                "and register constants with persistent=False"
-            )
-        for name, parameter in parameters.items():
-            aliases = [other for other in parameters.values() if other is parameter]
-            if parameter.dtype != torch.float32 or len(aliases) > 1:
-                refuse(f"the parameter {name} must be float32 and have only one name")
+        if problem := why_not_flat(self.module):
+            refuse(problem)
+        parameters = dict(self.module.named_parameters())
 
         # Check that the features of an observation depend on nothing else.
         rng_state = torch.get_rng_state()
@@ -152,7 +144,25 @@ class UserTrunk(Trunk):
         return features.shape[1]
 
 
-def _unshared(create: Callable[[], nn.Module]) -> nn.Module:
+def why_not_flat(module: nn.Module) -> str:
+    """Returns why the state of the user's ``module`` doesn't fit into the flat vector, or "" if it does."""
+    parameters = dict(module.named_parameters(remove_duplicate=False))
+    if buffers := [name for name in module.state_dict() if name not in parameters]:
+        return (
+            f"{buffers[0]} is a buffer, and nodes average and save only parameters. "
+            "Use LayerNorm or GroupNorm instead of BatchNorm, "
+            "and register constants with persistent=False"
+        )
+    for name, parameter in parameters.items():
+        aliases = [other for other in parameters.values() if other is parameter]
+        if parameter.dtype != torch.float32 or len(aliases) > 1:
+            return f"the parameter {name} must be float32 and have only one name"
+        if isinstance(parameter, nn.UninitializedParameter):
+            return f"the parameter {name} has no size yet. Use a layer that isn't lazy"
+    return ""
+
+
+def unshared(create: Callable[[], nn.Module]) -> nn.Module:
     """Returns a module from ``create`` that shares no parameters with other results of ``create``.
 
     It calls ``create`` twice, and makes a deep copy if both modules share a layer, such as one that
