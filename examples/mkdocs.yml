@@ -56,6 +56,7 @@ nav:
           - guides/pixels.md
           - guides/falling-film.md
       - Training:
+          - guides/studies.md
           - guides/not-learning.md
           - guides/controller.md
           - guides/run-files.md
@@ -93,6 +94,7 @@ nav:
       - reference/commands.md
       - reference/settings.md
       - reference/presets.md
+      - reference/studies.md
       - reference/metrics.md
       - reference/exit-statuses.md
       - reference/environments.md

@@ -2,7 +2,7 @@
 
 import math
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import index
 from pathlib import Path
 from typing import Any, Literal, TypedDict, Unpack
@@ -12,12 +12,16 @@ from numpy.typing import ArrayLike, NDArray
 from zpala.callback import Callback
 from zpala.cluster.launch import choose_nodes, launch, settings_of_launch
 from zpala.cluster.plan import RemoteOptions
+from zpala.cluster.study.launch import launch_study
 from zpala.config.cli_options import OPTIONS
 from zpala.config.precedence import load_config
 from zpala.config.python_values import as_settings, to_builtin_types
 from zpala.config.sections import Config
+from zpala.config.settings_source import SettingsSource
+from zpala.config.study import find_study
+from zpala.config.toml_files import file_source
 from zpala.config.validation import hint_for_option
-from zpala.errors import ConfigError, Error, ExitCode, describe_status
+from zpala.errors import ConfigError, Error, ExitCode, RunDirectoryError, describe_status
 from zpala.node.setup.run_choice import resumed_launch
 from zpala.results.episode_plot import draw_episode
 from zpala.results.evaluate import Evaluation, EvaluationOptions, evaluate_runs
@@ -28,6 +32,7 @@ from zpala.results.video import record_video
 from zpala.runs.checkpoints import result_path
 from zpala.runs.directory import node_directories
 from zpala.runs.metrics_log import read_rows
+from zpala.runs.study import STUDY_FILE, read_study
 from zpala.runs.trained_models import load_trained
 from zpala.system.command_start import mark_command_start
 from zpala.system.paths import user_path
@@ -373,7 +378,7 @@ def video(
 
 
 class Run(os.PathLike[str]):
-    """The directory of a run, which may still be training.
+    """The directory of a run or a study, which may still be training.
 
     ``zpala.train`` returns a ``Run``. Every function that takes a path also takes a ``Run``, and
     ``run / "best"`` is a path inside it. The methods ``evaluate``, ``plot``, ``plot_episode`` and
@@ -416,6 +421,22 @@ class Run(os.PathLike[str]):
 
     def __hash__(self) -> int:
         return hash(self.path)
+
+    def runs(self) -> dict[tuple[str, str, int], Run]:
+        """Returns the runs of a study by their variant, environment and seed. Some may not have started yet.
+
+        Raises:
+            RunDirectoryError: The path is not the folder of a study.
+
+        Example:
+            ```python
+            policy = study.runs()["baseline", "ALE/Pong-v5", 1].policy()
+            ```
+        """
+        runs = read_study(self.path)
+        if runs is None:
+            raise RunDirectoryError(f"{self} is not the folder of a study.")
+        return {(run.variant, run.env, run.seed): Run(self.path / run.directory) for run in runs}
 
     def metrics(self, node: str | None = None) -> dict[str, list[Any]]:
         """Returns the metrics that the nodes have logged so far, as columns of equal length.
@@ -488,7 +509,8 @@ class TrainingFailed(Error):
     """
 
     def __init__(self, run: Path, exit_code: int) -> None:
-        super().__init__(f"{run}: {describe_status(exit_code)}. The nodes' logs are {run}/nodes/*/log.txt.", exit_code)
+        logs = "**/nodes/*/log.txt" if (run / STUDY_FILE).exists() else "nodes/*/log.txt"
+        super().__init__(f"{run}: {describe_status(exit_code)}. The nodes' logs are {run}/{logs}.", exit_code)
         self.run = Run(run)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -499,6 +521,10 @@ class TrainingFailed(Error):
 def train(
     run_file: AnyPath | None = None,
     *,
+    envs: Sequence[Code] | None = None,
+    seeds: Iterable[int] | None = None,
+    variants: Mapping[str, Mapping[str, object]] | None = None,
+    parallel: int | None = None,
     nodes: int | None = None,
     peers: AnyPath | None = None,
     slurm: str | None = None,
@@ -528,6 +554,11 @@ def train(
 
     Args:
         run_file: A TOML file with settings. With ``resume=True``, the run directory instead.
+        envs: The environments of a study, which has one run for each environment, seed and variant.
+        seeds: The seeds of a study, such as ``range(1, 6)``.
+        variants: The variants of a study by name, the baseline first. Each is a dict with short names as in
+            ``options``, dotted names as in ``settings``, or "nodes".
+        parallel: Number of a study's runs that train on this machine at a time. By default, zpala plans it.
         nodes: Number of nodes, from 1 to 256. Each node is a process or a job, and they
             average their models. By default, zpala plans them for this machine or Ray, or starts 4 on Slurm.
             A resumed run keeps its number.
@@ -558,14 +589,14 @@ def train(
         **options: Frequent settings by their short names. See ``TrainOptions``.
 
     Returns:
-        The run, which you can evaluate, plot or load a policy from.
+        The run, which you can evaluate, plot or load a policy from, or the folder of the study.
 
     Raises:
         ConfigError: A setting is unknown or has an invalid value, or Slurm refuses a job.
         RunDirectoryError: The run directory belongs to another run, or can't be created.
         NetworkError: A machine of ``peers`` can't be reached, or there is no Ray cluster with room for the nodes.
         SecurityError: ssh can't log in to a machine of ``peers``.
-        TrainingFailed: A node failed, or the run was stopped or missed its target.
+        TrainingFailed: A node failed, or the run was stopped or missed its target. A study first trains its other runs.
         KeyboardInterrupt: You pressed Ctrl-C, and the nodes have written their checkpoints.
 
     Example:
@@ -582,17 +613,10 @@ def train(
     mark_command_start()
     stop_import()
     forget_edited_files()
-    overrides = as_settings({**(settings or {}), **_options_as_settings(options)})
+    values = {**(settings or {}), **_options_as_settings(options)}
     nodes = to_builtin_types("nodes", nodes)
     file = None if run_file is None else Path(run_file)
-    earlier_nodes = None
-    if resume:
-        config, earlier_nodes = resumed_launch(file, overrides, trust=trust)
-    else:
-        config = load_config(file, overrides)
-        if registered := _registered_environment(config, overrides):
-            overrides |= registered
-            config = load_config(file, overrides)
+    source = None if resume or file is None else file_source(file)
     machines = RemoteOptions(
         peers=None if peers is None else user_path(peers),
         python=None if python is None else os.fspath(python),
@@ -606,15 +630,39 @@ def train(
         cpus=to_builtin_types("cpus", cpus),
         gpus=to_builtin_types("gpus", gpus),
     )
-    chosen = choose_nodes(nodes, machines, config.run.directory if resume else None, earlier_nodes)
-    if not resume:
-        config = settings_of_launch(config, file, overrides, chosen, resume=resume)
-    run, status = launch(config, nodes=chosen, resume=resume)
+    if isinstance(seeds, Iterable) and not isinstance(seeds, str | range):
+        seeds = to_builtin_types("seeds", list(seeds))
+    given = {"envs": envs, "seeds": seeds, "variants": variants, "parallel": parallel, "nodes": nodes}
+    study = find_study(source, values, SettingsSource("", given, {}))
+    if study is not None:
+        folder, status = launch_study(study, machines, resume=resume, repeat="repeat the call", load=_load_values)
+        assert folder is not None  # noqa: S101  # The study has a name.
+        run = folder
+    elif resume:
+        config, earlier_nodes = resumed_launch(file, as_settings(values), trust=trust)
+        run, status = launch(
+            config, nodes=choose_nodes(nodes, machines, config.run.directory, earlier_nodes), resume=True
+        )
+    else:
+        config, overrides = _load_values(source, values)
+        chosen = choose_nodes(nodes, machines, None)
+        config = settings_of_launch(config, source, overrides, chosen, resume=resume)
+        run, status = launch(config, nodes=chosen, resume=resume)
     if status == ExitCode.INTERRUPTED:
         raise KeyboardInterrupt
     if status != ExitCode.FINISHED:
         raise TrainingFailed(run, status)
     return Run(run)
+
+
+def _load_values(run_file: SettingsSource | None, values: Mapping[str, object]) -> tuple[Config, Mapping[str, object]]:
+    """Returns the settings of ``run_file`` with a program's ``values``, and these values with TOML's types."""
+    overrides = as_settings(values)
+    config = load_config(run_file, overrides)
+    if registered := _registered_environment(config, overrides):
+        overrides |= registered
+        config = load_config(run_file, overrides)
+    return config, overrides
 
 
 def _registered_environment(config: Config, overrides: Mapping[str, object]) -> dict[str, object]:

@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import shlex
 import signal
 import subprocess
 import sys
@@ -14,7 +13,6 @@ import pytest
 from typer.main import get_command
 
 from tests.cli.helpers import Run
-from tests.end_to_end.processes import PACED, SMALL
 from tests.waiting import LIMIT_S
 from zpala import __version__
 from zpala.cli import commands as cli
@@ -81,16 +79,6 @@ def test_no_line_of_a_name_reaches_a_batch_script(run, options, monkeypatch, tmp
     assert (status, out) == (ExitCode.USAGE, "")
     assert "line break" in error
     assert not list(tmp_path.iterdir())
-
-
-@pytest.mark.slow
-def test_the_command_after_ctrl_c_continues_all_seeds(processes):
-    options = ("launch", "-n", "1", *SMALL, *PACED, "--total-env-steps", "1M", "--seeds", "1-2")
-    launcher = processes(*options, "--no-resume")
-    launcher.wait_for("training return")
-    launcher.send(signal.SIGINT)
-    assert launcher.end() == ExitCode.INTERRUPTED
-    assert re.search(rf"continue all seeds: .*zpala {re.escape(shlex.join(options))}\n", f"{launcher.text}\n")
 
 
 def test_config_show_prints_a_run_file(run: Run, tmp_path: Path) -> None:

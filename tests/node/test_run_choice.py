@@ -17,7 +17,7 @@ from zpala.cluster.env_preflight import preflight_here
 from zpala.cluster.ssh_launch import changed_settings
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, Error, RunDirectoryError
-from zpala.node.setup.run_choice import Invocation, choose_run, earlier_node_count, resumed_launch, starts_anew
+from zpala.node.setup.run_choice import Invocation, choose_run, earlier_launch, resumed_launch, starts_anew
 from zpala.runs.checkpoints import CheckpointContent, CheckpointFolder
 from zpala.runs.directory import (
     UNFETCHED,
@@ -278,7 +278,8 @@ def test_a_launch_on_other_machines_returns_to_a_finished_run_until_it_has_all_f
 
 def test_only_a_run_that_continues_keeps_its_number_of_nodes() -> None:
     def count(again: Invocation, is_seed: bool = False) -> int | None:
-        return earlier_node_count(replace(again, is_seed=is_seed))
+        run = earlier_launch(replace(again, is_seed=is_seed))
+        return run and read_facts(run).nodes
 
     start_run(launch_command(3))
     assert count(launch_command()) == 3

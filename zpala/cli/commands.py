@@ -33,8 +33,8 @@ Or start all nodes with one command, here, over ssh or on Slurm:
 COMMON_OPTIONS = {
     "node": "RUN.toml --peers --env --preset --algorithm --controller --total-env-steps --time --eval-every "
     "--topology --name --run-dir --resume --set",
-    "launch": "RUN.toml --env --preset --algorithm --controller --total-env-steps --time --eval-every --nodes "
-    "--peers --slurm --ray --run-dir --resume --set",
+    "launch": "RUN.toml --env --preset --algorithm --controller --total-env-steps --time --eval-every --envs --seeds "
+    "--variant --nodes --peers --slurm --ray --run-dir --resume --set",
 }
 HELP_ALL = "--help-all"
 

@@ -16,7 +16,7 @@ from zpala.errors import Error, ExitCode, list_names
 from zpala.system.stdio import print_error, separate_output
 
 # A user who repeats one of these options expects that all values count. Other options are often overridden on purpose.
-_NEVER_OVERRIDDEN = ("--env", "--peers", "--seeds", "--setup", "--init-from", "--metric")
+_NEVER_OVERRIDDEN = ("--env", "--envs", "--peers", "--seeds", "--setup", "--init-from", "--metric")
 
 
 class CommandListingGroup(TyperGroup):
@@ -79,7 +79,9 @@ class ErrorReportingCommand(TyperCommand):
                 continue
             flag = option.opts[0]
             if flag in _NEVER_OVERRIDDEN:
-                ctx.fail(f"{flag} takes one value, but has {list_names(values)}. Give it once.")
+                is_list = flag.startswith("--env") and any("--envs" in other.opts for other in single)
+                advice = f"For a study, write --envs {','.join(values)}" if is_list else "Give it once."
+                ctx.fail(f"{flag} takes one value, but has {list_names(values)}. {advice}")
             report_overridden(flag, values)
 
     def invoke(self, ctx: typer.Context) -> Any:  # type: ignore[override]

@@ -8,7 +8,7 @@ from typing import Annotated, NoReturn
 import typer
 
 from zpala.cli.parameters import Json, path_argument, path_option
-from zpala.errors import Error, ExitCode
+from zpala.errors import Error, ExitCode, RunDirectoryError
 from zpala.system.stdio import print_error, print_result
 from zpala.system.tables_and_progress import progress
 
@@ -36,7 +36,7 @@ def status(
     key: KeyFile = None,
     as_json: Json = False,
 ) -> None:
-    """Show the state of a run's nodes, or check this machine.
+    """Show the state of a run or a study, or check this machine.
 
     The exit status is 3 if a node doesn't answer or doesn't average with its peers.
     """
@@ -55,6 +55,7 @@ def status(
         return
     from zpala.cluster import status as cluster_status
 
+    peers, *more = _runs_in(peers, more)
     render = cluster_status.as_json if as_json else cluster_status.as_text
     if more and (watch or as_json):
         raise typer.BadParameter("it takes one run.", param_hint="--watch" if watch else "--json")
@@ -83,7 +84,7 @@ def stop(
     more: MoreRuns = None,
     key: KeyFile = None,
 ) -> None:
-    """Stop all nodes of a run. Each node writes a checkpoint first.
+    """Stop all nodes of a run or a study. Each node writes a checkpoint first.
 
     The exit status is 3 if a node may still be running, because it doesn't answer, refuses or
     hangs.
@@ -97,7 +98,22 @@ def stop(
         print_result(cluster_stop.as_text(results))
         return all(result.ended for result in results)
 
+    from zpala.runs.study import request_stop
+
+    for path in [peers, *(more or ())]:
+        request_stop(path)
+    peers, *more = _runs_in(peers, more)
     _exit_after_each(stop_run, peers, more)
+
+
+def _runs_in(first: Path, more: list[Path] | None) -> list[Path]:
+    """Replaces each study among the paths by its runs that have started."""
+    from zpala.runs.study import started_runs
+
+    runs = [run for path in [first, *(more or ())] for run in started_runs(path)]
+    if not runs:
+        raise RunDirectoryError(f"{first}: no run of this study has started.")
+    return runs
 
 
 def _exit_after_each(act: Callable[[Path], bool], first: Path, more: list[Path] | None) -> NoReturn:
@@ -140,4 +156,4 @@ def dashboard(
 
     if not runs and not peers:
         runs = [Path("runs/latest")]
-    serve(runs or [], peers=peers, key=key, port=port)
+    serve(_runs_in(runs[0], runs[1:]) if runs else [], peers=peers, key=key, port=port)

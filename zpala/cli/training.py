@@ -1,8 +1,10 @@
 """The commands that train: ``node`` and ``launch``."""
 
 import os
-import re
+import shlex
 import signal
+import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -10,12 +12,14 @@ import typer
 
 from zpala.cli.generated_options import with_settings
 from zpala.cli.parameters import RunFile, Trust, path_option
+from zpala.cli.variants import parse_variants
 from zpala.config.precedence import load_config
+from zpala.config.settings_source import SettingsSource
+from zpala.config.study import find_study
+from zpala.config.toml_files import file_source
 from zpala.errors import ConfigError
 from zpala.runs.directory import ResumeMode
 from zpala.system.tables_and_progress import progress
-
-SEEDS_MAX = 100
 
 
 @with_settings()
@@ -73,15 +77,14 @@ def launch(
             metavar="N",
             min=1,
             max=256,
-            help="Number of nodes on this machine or on Ray, or of jobs with --slurm (default: planned for this "
-            "machine or Ray, or 4 on Slurm; a resumed run keeps its number).",
+            help="Number of nodes of a run (default: planned, or 4 on Slurm; a resumed run keeps its number).",
         ),
     ] = None,
     slurm: Annotated[
         str | None,
         typer.Option(
             metavar="OPTIONS",
-            help="Submit one Slurm job for each node, with these options of sbatch, such as '-p cpu -c 16 -t 4:00:00'.",
+            help="Submit a job for each node, with options of sbatch such as '-c 16'.",
         ),
     ] = None,
     dry_run: Annotated[
@@ -90,12 +93,10 @@ def launch(
             "--dry-run",
             help="Print the plan for this machine or Ray, and start nothing. With --peers: check the file, and log in "
             "to its machines. With --slurm: prepare the run, and print the first job's script instead of "
-            "submitting the jobs.",
+            "submitting the jobs. For a study: list its runs.",
         ),
     ] = False,
-    ray: Annotated[
-        bool, typer.Option("--ray", help="Start the nodes on a running Ray cluster, and fetch the results.")
-    ] = False,
+    ray: Annotated[bool, typer.Option("--ray", help="Start the nodes on a running Ray cluster.")] = False,
     cpus: Annotated[
         int | None, typer.Option(metavar="N", help="With --ray: the number of CPUs for each node (default 1).")
     ] = None,
@@ -106,19 +107,28 @@ def launch(
             help="With --ray: each node's share of a GPU, such as 1 or 0.25 (default 0, or 1 with --device cuda).",
         ),
     ] = None,
-    seeds: Annotated[
+    envs: Annotated[
         str | None,
+        typer.Option(metavar="LIST", help="A study's environments, such as pong,boxing."),
+    ] = None,
+    seeds: Annotated[str | None, typer.Option(metavar="LIST", help="A study's seeds, such as 1-5 or 1,4,9.")] = None,
+    variants: Annotated[
+        list[str] | None,
         typer.Option(
-            metavar="LIST",
-            help="Make one run for each seed, such as 1-5 or 1,4,9: on Slurm side by side, "
-            "elsewhere one after another.",
+            "--variant",
+            metavar="NAME=OPTIONS",
+            help="A study's variant, such as baseline or low='--lr 1e-4'. Repeatable.",
         ),
+    ] = None,
+    parallel: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="Number of a study's runs that train here at a time (default: planned)."),
     ] = None,
     peers: Annotated[
         Path | None,
         path_option(
             metavar="HOSTS.txt",
-            help="Start one node for each line '[name] user@host:port' of this file, over ssh, and fetch the results.",
+            help="Start a node over ssh for each line '[name] user@host:port'.",
         ),
     ] = None,
     python: Annotated[
@@ -167,9 +177,8 @@ def launch(
         bool | None,
         typer.Option(
             "--resume/--no-resume",
-            help="Resume the run whose run directory is given instead of RUN.toml; options "
-            "change its settings. --no-resume starts a new run. By default the last run with the "
-            "same settings continues, unless it has finished or is still running.",
+            help="Resume the run directory given as RUN.toml; options change its settings. --no-resume starts a new "
+            "run. By default, an unfinished run with the same settings continues.",
         ),
     ] = None,
     verbose: Annotated[
@@ -185,12 +194,20 @@ def launch(
     Examples:
       zpala launch --env CartPole-v1 --algorithm ppo -n 2 --target-return 475
       zpala launch --env my_env.py:make --peers hosts.txt
+      zpala launch --envs pong,boxing --seeds 1-3
     """
     from zpala.cluster.fork_server_preload import preload_nodes
     from zpala.system.child_process import kill_fork_server
     from zpala.system.signals import end_on_signals
 
-    seed_list = None if seeds is None else _parse_seeds(seeds, overrides)
+    source = None if resume or run_file is None else file_source(run_file)
+    tables = parse_variants(variants or ())
+    given = {"envs": envs, "seeds": seeds, "variants": tables or None, "parallel": parallel, "nodes": nodes}
+    options = {"envs": "--envs", "seeds": "--seeds", "variants": "--variant", "parallel": "--parallel", "nodes": "-n"}
+    options |= {f"variants.{name}": f"--variant {name}" for name in tables}
+    study = find_study(source, overrides, SettingsSource("", given, options))
+    if study is not None and study.run_file == source and not (envs or variants):
+        study = replace(study, name="")  # Commands that differ in their settings must not share a folder.
     # Until there are nodes to stop, these signals end the command at once. Ctrl-C is not among
     # them, because it has to restore the terminal.
     stop_signals = (signal.SIGTERM, signal.SIGUSR1)
@@ -206,15 +223,11 @@ def launch(
         preload_nodes()
     signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
     with progress("loading PyTorch"):
-        from zpala.cluster.launch import choose_nodes, launch_seeds, print_plan, settings_of_launch
+        from zpala.cluster.launch import choose_nodes, print_plan, settings_of_launch
         from zpala.cluster.launch import launch as launch_nodes
         from zpala.cluster.plan import RemoteOptions
+        from zpala.cluster.study.launch import launch_study
         from zpala.node.setup.run_choice import resumed_launch
-    earlier_nodes = None
-    if resume:
-        settings, earlier_nodes = resumed_launch(run_file, overrides, trust=trust)
-    else:
-        settings = load_config(run_file, overrides)
     machines = RemoteOptions(
         peers,
         python,
@@ -229,28 +242,27 @@ def launch(
         cpus=cpus,
         gpus=gpus,
     )
+    if study is not None:
+        repeat = _repeated_command(has_secret=bool(setup) or any("=" in variable for variable in export or ()))
+        raise typer.Exit(launch_study(study, machines, resume=resume, verbose=verbose, repeat=repeat).status)
+    earlier_nodes = None
+    if resume:
+        settings, earlier_nodes = resumed_launch(run_file, overrides, trust=trust)
+    else:
+        settings = load_config(source, overrides)
     chosen = choose_nodes(nodes, machines, settings.run.directory if resume else None, earlier_nodes)
     if not resume:
-        settings = settings_of_launch(settings, run_file, overrides, chosen, resume=resume, seeds=seed_list or ())
+        settings = settings_of_launch(settings, source, overrides, chosen, resume=resume)
     if dry_run and not (isinstance(chosen, RemoteOptions) and chosen.jobs):
         print_plan(settings, nodes=chosen, resume=resume)
         return
-    if seed_list is not None:
-        status = launch_seeds(settings, seed_list, nodes=chosen, resume=resume, verbose=verbose)
-    else:
-        status = launch_nodes(settings, nodes=chosen, resume=resume, verbose=verbose).status
-    raise typer.Exit(status)
+    raise typer.Exit(launch_nodes(settings, nodes=chosen, resume=resume, verbose=verbose).status)
 
 
-def _parse_seeds(text: str, overrides: dict[str, object]) -> list[int]:
-    """Returns the seeds of a list such as "1-3,7", each once."""
-    if "run.seed" in overrides:
-        raise ConfigError("--seeds and --seed both set the seed. Leave out one of them.")
-    seeds: list[int] = []
-    for part in text.split(","):
-        match = re.fullmatch(r"\s*([0-9]{1,9})(?:-([0-9]{1,9}))?\s*", part)
-        span = range(int(match[1]), int(match[2] or match[1]) + 1) if match else range(0)
-        if not 0 < len(span) <= SEEDS_MAX or len({*seeds, *span}) > SEEDS_MAX:
-            raise ConfigError(f"--seeds {text}: write up to {SEEDS_MAX} seeds as 1-5 or 1,4,9.")
-        seeds += span
-    return list(dict.fromkeys(seeds))
+def _repeated_command(*, has_secret: bool) -> str:
+    """Returns the command line that continues a study, unless one of its options may have a secret."""
+    from zpala.node.reporting.next_commands import zpala_executable
+
+    if has_secret:
+        return "repeat your command, without --no-resume"
+    return f"{zpala_executable()} {shlex.join(word for word in sys.argv[1:] if word != '--no-resume')}"

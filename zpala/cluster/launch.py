@@ -7,11 +7,11 @@ the machines of a hosts.txt, and outlive this process; see ``zpala.cluster.remot
 
 from __future__ import annotations
 
+import copy
 import itertools
 import logging
 import os
 import shlex
-import sys
 import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zpala.cluster.action_executor import NodeActionExecutor
 from zpala.cluster.control_loop import ControlLoop, signals
-from zpala.cluster.env_preflight import EnvPreflightReport, preflight_as_job, preflight_here
+from zpala.cluster.env_preflight import EnvPreflightReport, preflight_as_job, preflight_here, skipped_preflight
 from zpala.cluster.fork_server_preload import preload_nodes
 from zpala.cluster.launch_display import RunProgressDisplay
 from zpala.cluster.local_backend import LocalBackend
@@ -50,13 +50,15 @@ from zpala.cluster.slurm_launch import SlurmLaunch
 from zpala.cluster.ssh_launch import SshLaunch, check_logins
 from zpala.cluster.timeouts import stop_limit_s
 from zpala.config.sections import Config
-from zpala.errors import FINISHED_CODES, ConfigError, Error, ExitCode, RunDirectoryError
+from zpala.config.settings_source import SettingsSource
+from zpala.config.study import NODES_MAX
+from zpala.config.task_preset import with_task_preset
+from zpala.errors import ConfigError, Error, ExitCode, RunDirectoryError
 from zpala.gossip.hosts import Host, parse_hosts
-from zpala.node.reporting.next_commands import zpala_executable
 from zpala.node.setup.earlier_defaults import Command, with_earlier_defaults
 from zpala.node.setup.ignored_settings import advice_on_algorithm
 from zpala.node.setup.plan_messages import PLAN_PREFIX
-from zpala.node.setup.run_choice import Invocation, choose_run, earlier_node_count, has_finished, origin_of_launch
+from zpala.node.setup.run_choice import Invocation, choose_run, earlier_launch, has_finished, origin_of_launch
 from zpala.node.start import check_wandb
 from zpala.runs import code_snapshot
 from zpala.runs.code_trust import note_as_trusted
@@ -74,7 +76,7 @@ from zpala.runs.directory import (
     write_run_files,
     writing,
 )
-from zpala.runs.manifest import DataFile, make_manifest
+from zpala.runs.manifest import DataFile, Manifest, make_manifest
 from zpala.runs.rendezvous import facts_of, hosts_of, new_facts, written_by_owner
 from zpala.system.signals import exit_status_after, signal_name
 from zpala.system.stdio import own_stdout, print_result
@@ -87,7 +89,6 @@ if TYPE_CHECKING:
     from zpala.environments.stepping.preflight import PreflightResult
 
 _RESUME = {None: ResumeMode.UNFINISHED, True: ResumeMode.AUTO, False: ResumeMode.NEVER}
-NODES_MAX = 256  # the largest value of -n
 SLURM_JOBS = 4  # the default of -n on Slurm, where no resources are known before the jobs start
 
 _log = logging.getLogger(__name__)
@@ -98,6 +99,21 @@ class LaunchResult(NamedTuple):
 
     run: Path
     status: int
+
+
+class StudyFindings(NamedTuple):
+    """The findings that the launchers of a study collect together."""
+
+    gpus: dict[str, int]  # see ``LocalPlanner``
+    warnings: list[str]  # Python shows each warning only in the first preflight check.
+
+
+class StudyLink(NamedTuple):
+    """The parts of a launch that a study replaces for each of its runs."""
+
+    open_display: Callable[[Path, list[str]], RunProgressDisplay]  # It gets the run directory and the nodes' names.
+    received: list[int]  # the signals that the study has received
+    variables: Mapping[str, str]  # These environment variables give local nodes their share of the machine.
 
 
 def choose_nodes(
@@ -152,14 +168,17 @@ def _check_ray_options(machines: RemoteOptions) -> None:
 
 def settings_of_launch(
     config: Config,
-    run_file: Path | None,
+    run_file: Path | SettingsSource | None,
     overrides: Mapping[str, object],
     nodes: int | RemoteOptions | None,
     *,
     resume: bool | None,
     seeds: Sequence[int] = (),
 ) -> Config:
-    """Returns ``config``, which ``run_file`` and ``overrides`` gave, with the defaults of the run that it continues."""
+    """Returns ``config``, which ``run_file`` and ``overrides`` gave, with the defaults of the run that it continues.
+
+    With ``seeds``, that is the numbered run of any of them.
+    """
     if not isinstance(nodes, RemoteOptions):
         launcher = LaunchMethod.LOCAL
     elif nodes.jobs:
@@ -185,17 +204,28 @@ def launch(
             False starts a new run. None resumes the last run with the same settings if it is
             unfinished (see ``zpala.node.setup.run_choice``), and otherwise starts a new one.
     """
-    launcher = _Launcher(config, nodes, resume, verbose)
-    return launcher.run_on_slurm([config])[0] if launcher.is_on_slurm else launcher.run(config)
+    launcher = Launcher(config, nodes, resume, verbose)
+    if not launcher.is_on_slurm:
+        return launcher.run()
+    received: list[int] = []
+    with submitted_to_slurm([launcher], received) as (jobs,):
+        if not launcher.machines.dry_run:
+            return LaunchResult(jobs.run, jobs.watch(received))
+        jobs.display.tell(
+            *jobs.script(0).splitlines(),
+            f"# This is the first of {launcher.machines.jobs} job(s) for {jobs.run}. None was "
+            "submitted; repeat the command without --dry-run.",
+        )
+        return LaunchResult(jobs.run, ExitCode.FINISHED)
 
 
 def print_plan(config: Config, *, nodes: int | RemoteOptions | None, resume: bool | None) -> None:
     """Prints how ``launch`` would use this machine, Ray or those of hosts.txt. It checks them, but creates no run."""
-    launcher = _Launcher(config, nodes, resume, verbose=False)
+    launcher = Launcher(config, nodes, resume, verbose=False)
     if isinstance(nodes, RemoteOptions) and not nodes.ray:
-        launcher.check_hosts(config)
+        launcher.check_hosts()
         return
-    count = launcher.count_nodes(config)
+    count = launcher.count_nodes()
     if isinstance(nodes, RemoteOptions):
         print_result(f"{PLAN_PREFIX}{count} node(s) on Ray")
         return
@@ -203,38 +233,14 @@ def print_plan(config: Config, *, nodes: int | RemoteOptions | None, resume: boo
         print_result(line)
 
 
-def launch_seeds(
-    config: Config, seeds: Sequence[int], *, nodes: int | RemoteOptions | None, resume: bool | None, verbose: bool
-) -> int:
-    """Launches one run for each of the ``seeds``, and returns the first exit status that isn't 0.
+class Launcher:
+    """Runs the preflight check of ``config``, and launches its run. The seeds of a study share that check.
 
-    The runs are concurrent on Slurm, and sequential elsewhere. A seed that has already finished is not repeated.
+    Attributes:
+        config: The run's settings, with the preset that its task chooses.
+        facts: The findings of the preflight check, as lines for the user.
+        planner: The planner of this machine. Only a local run has one.
     """
-    if resume:
-        raise ConfigError("--seeds continues its runs if you repeat the command, without --resume.")
-    if isinstance(nodes, RemoteOptions) and nodes.detach and not nodes.jobs:
-        raise ConfigError("--seeds uses the machines for one run after another. Leave out --detach.")
-    parent = config.run.directory
-    configs = [config.with_run(seed=seed, directory=parent and parent / f"seed-{seed}") for seed in seeds]
-    launcher = _Launcher(configs[0], nodes, resume, verbose, has_seeds=True)
-    outcomes = launcher.run_on_slurm(configs) if launcher.is_on_slurm else []
-    for seed_config in configs[len(outcomes) :]:
-        outcomes.append(launcher.run(seed_config))
-        if outcomes[-1].status not in FINISHED_CODES:
-            return outcomes[-1].status
-    runs = " ".join(shlex.quote(str(outcome.run)) for outcome in outcomes)
-    if all(has_finished(outcome.run) for outcome in outcomes):
-        print_result(f"\nall seeds: {zpala_executable()} plot {runs} --out seeds.png")
-    elif not (isinstance(nodes, RemoteOptions) and nodes.dry_run):
-        print_result(
-            "\nall seeds: repeat the command to watch or continue them. "
-            f"zpala status, stop and plot take them together: {runs}"
-        )
-    return next((outcome.status for outcome in outcomes if outcome.status), ExitCode.FINISHED)
-
-
-class _Launcher:
-    """Runs the preflight check of ``config`` once, and then launches runs that differ from it only in the seed."""
 
     def __init__(
         self,
@@ -243,12 +249,14 @@ class _Launcher:
         resume: bool | None,
         verbose: bool,
         *,
-        has_seeds: bool = False,
+        study: StudyFindings | None = None,
     ) -> None:
         self._resume = resume
         self._verbose = verbose
-        self._has_seeds = has_seeds
-        self._machines = machines = nodes if isinstance(nodes, RemoteOptions) else RemoteOptions()
+        self._is_in_study = study is not None
+        known_gpus, self._warned = study or StudyFindings({}, [])
+        self._link: StudyLink | None = None
+        self.machines = machines = nodes if isinstance(nodes, RemoteOptions) else RemoteOptions()
         self._is_local = not isinstance(nodes, RemoteOptions)
         self._given_nodes = nodes if isinstance(nodes, int) else machines.actors
         self.is_on_slurm = machines.jobs > 0
@@ -267,138 +275,128 @@ class _Launcher:
             if machines.ray:
                 with progress("connecting to Ray"):
                     connect()
-            self._hosts, self._machines = _hosts_and_data(machines, config, resume)
+            self._hosts, self.machines = _hosts_and_data(machines, config, resume)
         given_nodes = len(self._hosts) or self._given_nodes
         load_topology(config.gossip.topology, given_nodes or 1, or_more=not given_nodes)
-        self._preflight: PreflightResult | None = None
-        with progress("trying the environment and the network"), _shown_warnings() as self._warned:
-            self._findings = self._try(config)
+        with progress("trying the environment and the network"), _noting_warnings(self._warned):
+            self._preflight, self._findings = self._try(config)
+        self.config = config = with_task_preset(config, self._findings.manifest.task_preset)
+        if self._is_local and self._preflight is not None:
+            self.planner: LocalPlanner = LocalPlanner(config, self._preflight, known_gpus)
         note_as_trusted(self._findings.manifest)  # So later commands load the run without --trust.
-        self._facts = [*self._findings.facts, *advice_on_algorithm(config, self._findings.option)]
+        self.facts = [*self._findings.facts, *advice_on_algorithm(config, self._findings.option)]
         self._data: dict[str, DataFile] = {}
-        if self._machines.data:
+        if self.machines.data:
             with progress("reading the files of --data"):
-                self._data, amount = data_files(self._machines.data)
-            self._facts.append(amount)
-        self._nodes_on_ray = 0  # It is planned once, because the nodes of one seed change the cluster's free resources.
+                self._data, amount = data_files(self.machines.data)
+            self.facts.append(amount)
+        self._nodes_on_ray = 0  # It is planned once, because a study's runs change the cluster's free resources.
         if machines.ray and not machines.actors:
             plan = self._launch_plan(config)
             self._nodes_on_ray = nodes_on_ray(config, self._preflight, plan.cpus, plan.gpus)
+
+    @property
+    def manifest(self) -> Manifest:
+        """The manifest of the preflight check, which has the user's code as it was then."""
+        return self._findings.manifest.model_copy(update={"data": self._data})
+
+    def for_run(self, seed: int, directory: Path | None, nodes: int = 0, link: StudyLink | None = None) -> Launcher:
+        """Returns a launcher for one run of a study. ``nodes`` replaces the number that the plan would choose."""
+        launcher = copy.copy(self)
+        launcher.config = self.config.with_run(seed=seed, directory=directory)
+        launcher._given_nodes = self._given_nodes or nodes  # noqa: SLF001  # It has the same class.
+        launcher._link = link  # noqa: SLF001
+        return launcher
 
     def _launch_plan(self, config: Config) -> LaunchPlan:
         """Returns an unsaved launch plan with this command's options, over those of the run that it names."""
         run = config.run.directory
         plan = (find_plan(run) if run is not None else None) or new_plan(Path(), remote=True)
-        plan.take_options(self._machines)
+        plan.take_options(self.machines)
         return plan
 
-    def _try(self, config: Config) -> EnvPreflightReport:
+    def _try(self, config: Config) -> tuple[PreflightResult | None, EnvPreflightReport]:
+        """Runs the preflight check. It has no ``PreflightResult`` if it is skipped, or runs in another process."""
         resume = _RESUME[self._resume]
         if self._is_local:
             preload_nodes()  # The fork server imports PyTorch while the settings are checked.
-            self._preflight, findings = preflight_here(config, resume, self._given_nodes or 1)
-            self.planner = LocalPlanner(config, self._preflight)
-            return findings
+            return preflight_here(config, resume, self._given_nodes or 1)
         plan = self._launch_plan(config)
         if plan.no_preflight:
-            return EnvPreflightReport(manifest=make_manifest(config, None))
+            return None, skipped_preflight(config)
         if self.is_on_slurm and (plan.setup or plan.python or plan.variables):
-            return preflight_as_job(config, resume, plan)
+            return None, preflight_as_job(config, resume, plan)
         preload_nodes()
-        self._preflight, findings = preflight_here(config, resume)
-        return findings
+        return preflight_here(config, resume)
 
-    def run(self, config: Config) -> LaunchResult:
-        """Launches one run on this machine, on the machines of hosts.txt, or on Ray."""
-        with self._planned_hosts(config), self._opened(config) as (command, run, display, resume):
-            is_over = resume and has_finished(run) and not (run / UNFETCHED).exists()
-            if self._has_seeds and is_over:
-                display.tell(f"seed {config.run.seed} has finished before, in {run}")
+    def run(self) -> LaunchResult:
+        """Launches the run on this machine, on the machines of hosts.txt, or on Ray."""
+        config = self.config
+        received = self._link.received if self._link else []
+        with self._planned_hosts(), self.opened() as (command, run, display, resume):
+            if self._is_in_study and resume and is_over(run):
                 return LaunchResult(run, ExitCode.FINISHED)
             if not self._is_local:
-                launch_type = RayLaunch if self._machines.ray else SshLaunch
-                remote = launch_type(command, run, self._hosts, self._machines, display)
+                launch_type = RayLaunch if self.machines.ray else SshLaunch
+                remote = launch_type(command, run, self._hosts, self.machines, display)
                 with closing(remote):
-                    return LaunchResult(run, remote.run())
+                    return LaunchResult(run, remote.run(received))
             with _local_plan(command, run, resume) as plan, display:
                 display.introduce()
+                plan.variables = dict(self._link.variables) if self._link else {}
                 assert self._preflight is not None  # noqa: S101  # see ``_try``
                 children = [
                     LocalBackend(plan, host, config, run, self._preflight, resume=resume) for host in plan.hosts
                 ]
                 desired = DesiredState(Goal.RUN, time.monotonic(), stop_limit_s(config))
-                watch = ControlLoop(run, children, desired, display)
+                watch = ControlLoop(run, children, desired, display, received=received)
                 with closing(NodeActionExecutor(children, [ObservedNodeStatus()] * len(children))) as loop:
                     return LaunchResult(run, watch.summarise(watch.run(loop)))
 
-    def check_hosts(self, config: Config) -> None:
+    def check_hosts(self) -> None:
         """Lists the nodes of hosts.txt, and raises an error unless zpala starts on all their machines."""
         for host in self._hosts:
             print_result(f"{host.rank}  {host.label}")
         with progress("connecting to the machines"):
-            check_logins(self._hosts, self._launch_plan(config))
+            check_logins(self._hosts, self._launch_plan(self.config))
         print_result(
             f"{PLAN_PREFIX}{len(self._hosts)} node(s) over ssh. All machines answer, and have this version of zpala"
         )
 
-    def count_nodes(self, config: Config) -> int:
+    @property
+    def given_nodes(self) -> int:
+        """The number of nodes that an option or hosts.txt has decided, or else 0."""
+        return self._given_nodes or (0 if self._is_local or self.machines.ray else len(self._hosts))
+
+    def earlier_run(self) -> Path | None:
+        """Returns the directory of the run that the launcher would continue if it had that run's number of nodes."""
+        return earlier_launch(self._invocation()) if self._resume is None else None
+
+    def count_nodes(self) -> int:
         """Returns the user's number of nodes, or that of the run that continues, or else that of the plan."""
-        if self._given_nodes:
-            return self._given_nodes
-        earlier = earlier_node_count(self._invocation(config)) if self._resume is None else None
-        return earlier or self._nodes_on_ray or self.planner.default_nodes()
+        if self.given_nodes:
+            return self.given_nodes
+        earlier = self.earlier_run()
+        earlier_nodes = read_facts(earlier).nodes if earlier else 0
+        return earlier_nodes or self._nodes_on_ray or self.planner.default_nodes()
 
     @contextmanager
-    def _planned_hosts(self, config: Config) -> Iterator[None]:
+    def _planned_hosts(self) -> Iterator[None]:
         """Lists the nodes of a run on Ray or on this machine, and reserves a port for each local node."""
-        if self._machines.ray:
-            self._hosts = unplaced_hosts(self.count_nodes(config))
+        if self.machines.ray:
+            self._hosts = unplaced_hosts(self.count_nodes())
         if not self._is_local:
             yield
             return
-        with reserved_ports(self.count_nodes(config)) as ports:
+        with reserved_ports(self.count_nodes()) as ports:
             lines = "".join(f"n{rank} 127.0.0.1:{port}\n" for rank, port in enumerate(ports))
             self._hosts = list(parse_hosts(lines, "hosts.txt"))
             yield
 
-    def run_on_slurm(self, configs: Sequence[Config]) -> list[LaunchResult]:
-        """Submits the Slurm jobs of one run per entry of ``configs``, and then watches these runs one after another."""
-        machines = self._machines
-        with ExitStack() as stack:
-            runs: dict[Path, SlurmLaunch] = {}
-            received: list[int] = []  # A signal must not leave jobs on hold.
-
-            def check() -> None:
-                if received:
-                    raise Error(f"{signal_name(received[0])} has ended the submission.", exit_status_after(received[0]))
-
-            with progress("submitting the jobs"), signals(received), written_by_owner():
-                for config in configs:
-                    command, run, display, _ = stack.enter_context(self._opened(config))
-                    runs[run] = SlurmLaunch(command, run, machines, display, check)
-                    stack.enter_context(closing(runs[run])).open()
-                _start_jobs(list(runs.values()), machines, check)
-            if self._has_seeds:
-                for slurm_run in runs.values():
-                    slurm_run.display.seeds = {config.run.seed: run for config, run in zip(configs, runs, strict=True)}
-            goal = Goal.DETACH if machines.detach else Goal.RUN
-            outcomes = []
-            for run, slurm_run in runs.items():
-                status: int = ExitCode.FINISHED
-                if machines.dry_run:
-                    slurm_run.display.tell(
-                        *slurm_run.script(0).splitlines(),
-                        f"# This is the first of {machines.jobs} job(s) for {run}. None was "
-                        "submitted; repeat the command without --dry-run.",
-                    )
-                else:
-                    status = slurm_run.watch(goal, received)
-                outcomes.append(LaunchResult(run, status))
-            return outcomes
-
-    def _invocation(self, config: Config) -> Invocation:
+    def _invocation(self) -> Invocation:
+        config = self.config
         runs = RUNS
-        if self._machines.ray and not self._resume:
+        if self.machines.ray and not self._resume:
             runs = lasting_path(RUNS)
             config = config.with_run(directory=config.run.directory and lasting_path(config.run.directory))
         manifest = make_manifest(config, self._preflight.spec if self._preflight else None).model_copy(
@@ -407,26 +405,23 @@ class _Launcher:
         if self._preflight is None:  # The preflight check ran in a subprocess or was skipped, so use its report.
             tried = self._findings.manifest
             manifest = manifest.model_copy(
-                update={"task": tried.task, "spaces": tried.spaces, "sources": tried.sources}
+                update={name: getattr(tried, name) for name in ("task", "task_preset", "spaces", "sources")}
             )
         if self.is_on_slurm:
             hosts_text = ""
             run_facts = new_facts(LaunchMethod.SLURM, len(self._hosts))
         else:
             hosts_text = "".join(f"{host.line}\n" for host in self._hosts)
-            remote = LaunchMethod.RAY if self._machines.ray else LaunchMethod.SSH
+            remote = LaunchMethod.RAY if self.machines.ray else LaunchMethod.SSH
             run_facts = LaunchInfo(launcher=LaunchMethod.LOCAL if self._is_local else remote, nodes=len(self._hosts))
-        return Invocation(config, manifest, hosts_text, node=None, is_seed=self._has_seeds, facts=run_facts, runs=runs)
+        return Invocation(config, manifest, hosts_text, None, is_seed=self._is_in_study, facts=run_facts, runs=runs)
 
     @contextmanager
-    def _opened(self, config: Config) -> Iterator[tuple[Invocation, Path, RunProgressDisplay, bool]]:
+    def opened(self) -> Iterator[tuple[Invocation, Path, RunProgressDisplay, bool]]:
         """Locks the run directory, and yields the ``Invocation``, that directory, the display, and a resume flag."""
         resume = self._resume
-        command = self._invocation(config)
+        command = self._invocation()
         with _taken_run(command, _RESUME[resume]) as run:
-            facts = list(self._facts)
-            if self._is_local:
-                facts[:0] = self.planner.describe(len(self._hosts))
             used_directories = command.own_directories(run)
             if used_directories and resume is False:
                 raise RunDirectoryError(
@@ -435,24 +430,44 @@ class _Launcher:
                 )
             if command.is_remote and not (resume or used_directories):
                 _refuse_foreign_files(run)
-            if resume is None and used_directories:
-                facts.append("continuing this run; --no-resume (in Python, resume=False) starts a new one")
-            if self._has_seeds:
-                others = "; the other seeds don't wait for it" if self.is_on_slurm else ""
-                facts.append(f"seed {config.run.seed}{others}")
             names = [host.name for host in self._hosts]
-            display = RunProgressDisplay(command.config, run, names, own_stdout(), facts=facts, verbose=self._verbose)
+            if self._link is not None:
+                display = self._link.open_display(run, names)
+            else:
+                facts = [*(self.planner.describe(len(names)) if self._is_local else ()), *self.facts]
+                if resume is None and used_directories:
+                    facts.append("continuing this run; --no-resume (in Python, resume=False) starts a new one")
+                output = own_stdout()
+                display = RunProgressDisplay(command.config, run, names, output, facts=facts, verbose=self._verbose)
             display.omit(self._warned)
-            if self._has_seeds:
-                display.command_of_seeds = _repeated_command(self._machines)
             yield command, run, display, bool(resume or used_directories)
 
 
-def _repeated_command(machines: RemoteOptions) -> str:
-    """Returns the command line that continues all runs of ``--seeds``. It prints no option that may have a secret."""
-    if machines.setup or any("=" in variable for variable in machines.export):
-        return "repeat your command, without --no-resume"
-    return " ".join([zpala_executable(), *(shlex.quote(word) for word in sys.argv[1:] if word != "--no-resume")])
+def is_over(run: Path) -> bool:
+    """Returns whether ``run`` has finished, and all its files are here."""
+    return has_finished(run) and not (run / UNFETCHED).exists()
+
+
+@contextmanager
+def submitted_to_slurm(launchers: Sequence[Launcher], received: list[int]) -> Iterator[list[SlurmLaunch]]:
+    """Submits the jobs of all runs together, and keeps the runs locked within the block.
+
+    ``received`` collects signals, which must not leave jobs on hold.
+    """
+
+    def check() -> None:
+        if received:
+            raise Error(f"{signal_name(received[0])} has ended the submission.", exit_status_after(received[0]))
+
+    with ExitStack() as stack:
+        runs = []
+        with progress("submitting the jobs"), signals(received), written_by_owner():
+            for launcher in launchers:
+                command, run, display, _ = stack.enter_context(launcher.opened())
+                runs.append(SlurmLaunch(command, run, launcher.machines, display, check))
+                stack.enter_context(closing(runs[-1])).open()
+            _start_jobs(runs, launchers[0].machines, check)
+        yield runs
 
 
 def _check_node_settings(config: Config, *, is_local: bool) -> None:
@@ -480,20 +495,20 @@ def _refuse_foreign_files(run: Path) -> None:
 def _start_jobs(runs: Sequence[SlurmLaunch], machines: RemoteOptions, check: Callable[[], None]) -> None:
     """Submits the missing Slurm jobs of all ``runs`` on hold, and releases them once Slurm has accepted all."""
     submissions = [] if machines.dry_run else [run.submission for run in runs]
+    sizes = [len(run.display.nodes) for run in runs]
     try:
-        for rank, run in itertools.product(range(machines.jobs), runs):  # Every run gets a node before one gets two.
-            run.submit(rank)
-            check()
+        for rank, run in itertools.product(range(max(sizes)), runs):  # Every run gets a node before one gets two.
+            if rank < len(run.display.nodes):
+                run.submit(rank)
+                check()
         jobs = [job for submission in submissions for job in submission.confirm()]
     except Error as error:
         fitting = sum(len(submission.ids) + len(submission.existing) for submission in submissions)
-        needed = machines.jobs * len(runs)
+        needed = sum(sizes)
         if isinstance(error, JobLimitReached):
             advice = "Wait until other jobs have ended"
             if fitting:
-                advice = (
-                    f"Use -n {fitting // len(runs)}" if fitting >= len(runs) else f"Use -n 1 with {fitting} seed(s)"
-                )
+                advice = f"Use -n {fitting // len(runs)}" if fitting >= len(runs) else f"Use -n 1 with {fitting} run(s)"
             error.args = (f"{error}\nSlurm has room for {fitting} of the {needed} jobs. {advice}.",)
         elif not isinstance(error, ConfigError):
             error.args = (f"{error}\nNo job was started. Slurm had accepted {fitting} of the {needed} jobs.",)
@@ -531,9 +546,8 @@ def _hosts_and_data(
 
 
 @contextmanager
-def _shown_warnings() -> Iterator[list[str]]:
-    """Yields a list that gets the lines of the warnings that Python shows within the block."""
-    lines: list[str] = []
+def _noting_warnings(lines: list[str]) -> Iterator[None]:
+    """Appends the warnings that Python shows within the block to ``lines``."""
     show = warnings.showwarning
 
     def note(message: Any, category: Any, filename: str, lineno: int, *rest: Any) -> None:
@@ -542,7 +556,7 @@ def _shown_warnings() -> Iterator[list[str]]:
 
     warnings.showwarning = note  # type: ignore[assignment]
     try:
-        yield lines
+        yield
     finally:
         if warnings.showwarning is note:  # The user's code may have installed its own.
             warnings.showwarning = show

@@ -1,7 +1,7 @@
 """The display of ``zpala launch``.
 
 A terminal gets a live view, and any other output gets one line per log interval. Both get a summary
-at the end. Only this module writes to the stdout of ``zpala launch``.
+at the end. A study has its own display; see ``zpala.cluster.study``.
 """
 
 import logging
@@ -18,7 +18,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import IO, Any, cast
 
-from rich.console import Group, RenderableType
+from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Column, Table
@@ -33,14 +33,13 @@ from zpala.gossip.messages import EndReason
 from zpala.node.reporting.evaluation import describe_best
 from zpala.node.reporting.next_commands import describe_next_commands, zpala_executable
 from zpala.node.setup.plan_messages import PLAN_PREFIX
-from zpala.node.setup.run_choice import has_finished
 from zpala.runs.checkpoints import checkpoint_paths
 from zpala.runs.directory import node_path
 from zpala.runs.log_file import LogLine
 from zpala.runs.log_tailing import last_row
 from zpala.runs.metrics_log import EVAL, format_evaluation, format_return, numbers_of
 from zpala.runs.process_status import ProcessStatus
-from zpala.runs.progress import DisplayState, NodeMetrics, Progress, format_speed, progress_of, read_progress
+from zpala.runs.progress import DisplayState, NodeMetrics, Progress, format_speed, progress_of
 from zpala.system.stdio import discard_output, printable
 from zpala.system.tables_and_progress import console_for, in_notebook
 from zpala.system.wait_notices import FIRST_NOTICE_S, NOTICE_INTERVAL_S, NOTICE_PREFIX
@@ -52,8 +51,6 @@ BAR_WIDTH = 24
 TEXT_WIDTH = 65  # width of the text beside the progress bar and the sparkline
 OTHER_LINES = 6  # number of lines in the live view that are not rows of nodes
 MERGE_S = 1.0  # Equal messages of several nodes are merged if they arrive within this time.
-SEEDS_INTERVAL_S = 10.0  # The files of the other seeds are read this often.
-SEEDS_PRINTED_S = 300.0  # Without a terminal, the table of seeds is printed this often.
 LATE_ROW_S = 5.0  # A row may arrive this much later than usual, or half an interval if that is longer.
 OLD_SPAN = 0.25  # If an episode lasts for this share of the run, its return says little about the final agent.
 BLOCKS = "▁▂▃▄▅▆▇█"
@@ -119,10 +116,6 @@ class RunProgressDisplay:
 
     ``facts`` are extra lines that ``introduce`` prints at the start. With ``verbose``, the display shows every column,
     and the nodes' INFO log lines.
-
-    Attributes:
-        seeds: The run directories of all seeds that train concurrently with this one, for a table of their progress.
-        command_of_seeds: With ``--seeds``, the command that continues all of them.
     """
 
     def __init__(
@@ -136,21 +129,15 @@ class RunProgressDisplay:
         verbose: bool = False,
     ) -> None:
         self.nodes = {name: NodeRow(name) for name in names}
-        self.seeds: Mapping[int, Path] = {}
-        self.command_of_seeds = ""
-        self._seeds_table: list[Table] = []
-        self._seeds_read_at = -math.inf
         self._config = config
         self._run = run
         self._facts = facts
         self._verbose = verbose
         self._gossips = config.gossip.enabled and len(names) > 1
-        width = None if output.isatty() and not in_notebook() else PLAIN_WIDTH
-        self._console = console_for(cast(IO[str], _Output(output)), highlight=False, width=width)
+        self._console = progress_console(output)
         self._started = time.monotonic()
         self._live: Live | None = None
-        in_main = threading.current_thread() is threading.main_thread()
-        if self._console.is_terminal and not self._console.is_dumb_terminal and in_main:
+        if can_be_live(self._console):
             self._live = Live(console=self._console, auto_refresh=False, transient=True, get_renderable=self._view)
         self._evaluated_env_steps = 0  # env_steps of the newest evaluation
         self._has_shown_controller = False
@@ -270,24 +257,11 @@ class RunProgressDisplay:
             (DisplayState.FINISHING, DisplayState.FINISHED)
         )
         pause_s = NOTICE_INTERVAL_S if states == self._last_printed else FIRST_NOTICE_S
-        if self.seeds and now >= self._seeds_read_at + (SEEDS_INTERVAL_S if self._live else SEEDS_PRINTED_S):
-            self._read_seeds()
-            if self._live is None:
-                self._console.print(*self._seeds_table)
         if self._live is not None:
             self._live.refresh()
         elif not is_training and now - self._printed_at >= pause_s:
             self._last_printed = states
             self.tell(self._count_states())
-
-    def _read_seeds(self) -> None:
-        rows = []
-        for seed, run in self.seeds.items():
-            progress = read_progress(run)
-            cells = {"seed": str(seed), "env_steps": f"{progress.env_steps:,}", "training return": progress.return_text}
-            rows.append(cells | {"state": DisplayState.FINISHED if has_finished(run) else ""})
-        self._seeds_table = [node_table(rows)]
-        self._seeds_read_at = time.monotonic()
 
     def progress(self) -> Progress:
         return progress_of([node.metrics for node in self.nodes.values()], self._config.run.total_env_steps)
@@ -320,7 +294,7 @@ class RunProgressDisplay:
     def _view(self) -> RenderableType:
         """Builds the terminal's live progress view, which is only one line while the nodes are starting."""
         if not any(node.phase or node.has_ended for node in self.nodes.values()):
-            return Group(*self._seeds_table, Text(self._count_states()))
+            return Text(self._count_states())
         progress = self.progress()
         bar = ProgressBar(1, progress.fraction, self._bar_width(), complete_style="cyan", finished_style="cyan")
         spent = f"{100 * progress.fraction:.0f} % of {describe_budget(self._config.run.budget)}"
@@ -332,8 +306,8 @@ class RunProgressDisplay:
         overview = Table.grid(*(Column(no_wrap=True) for _ in range(3)), padding=(0, 2))
         overview.add_row("budget", bar, spent)
         overview.add_row("training return", self._sparkline(), result)
-        rows_max = max(self._console.height - OTHER_LINES - len(self.seeds) - len(self._seeds_table), 1)
-        return Group(*self._seeds_table, "", overview, "", self._table(rows_max))
+        rows_max = max(self._console.height - OTHER_LINES, 1)
+        return Group("", overview, "", self._table(rows_max))
 
     def _table(self, rows_max: int) -> Table:
         """Builds the table with a row per node. Beyond ``rows_max`` rows, it ends with "N more"."""
@@ -380,9 +354,7 @@ class RunProgressDisplay:
         ``status`` is the launcher's exit status, and ``stopped_by`` names a signal.
         """
         self._end_live_view()
-        if self.seeds:
-            self._read_seeds()
-        self._console.print(Group(*self._seeds_table, "", self._table(len(self.nodes)), ""))
+        self._console.print(Group("", self._table(len(self.nodes)), ""))
         result = self._result_text(status, stopped_by)
         progress = self.progress()
         self.tell(f"{result} after {self._elapsed()} and {progress.env_steps:,} env_steps")
@@ -413,7 +385,7 @@ class RunProgressDisplay:
         resume = f"{self._command('launch')} --resume"
         if absent := _names(node for node in nodes if not node.is_fetched):
             problem = f"{absent} may still be running, and may have files that are not here yet"
-            return [problem, f"stop: {self._command('stop')}", f"watch and fetch: {self.command_of_seeds or resume}"]
+            return [problem, f"stop: {self._command('stop')}", f"watch and fetch: {resume}"]
         # The run is over if any node has finished, even if another one was killed before.
         if status in FINISHED_CODES or any(node.state is DisplayState.FINISHED for node in nodes):
             lines = describe_next_commands(zpala_executable(), self._config, self._run, has_best=has_best)
@@ -423,8 +395,6 @@ class RunProgressDisplay:
         lines = []
         if status == ExitCode.ENVIRONMENT and self._file_was_missing and is_on_machines(self._run):
             lines.append("a node did not find a file. If you have it here, add --data FILE")
-        if self.command_of_seeds:
-            return [*lines, f"continue all seeds: {self.command_of_seeds}"]
         if any(map(checkpoint_paths, self._run.glob("nodes/*/checkpoints"))):
             return [*lines, f"continue: {resume}"]
         count = "" if is_on_machines(self._run) else f" -n {len(nodes)}"
@@ -462,6 +432,17 @@ class RunProgressDisplay:
         if EndReason.PATIENCE in reasons:
             return f"finished: {self._config.run.eval_patience} evaluations without a better one,"
         return "finished: budget spent"
+
+
+def progress_console(output: IO[str]) -> Console:
+    """Returns a console for ``output`` that never raises, and has a fixed width unless it is a terminal."""
+    width = None if output.isatty() and not in_notebook() else PLAIN_WIDTH
+    return console_for(cast(IO[str], _Output(output)), highlight=False, width=width)
+
+
+def can_be_live(console: Console) -> bool:
+    in_main = threading.current_thread() is threading.main_thread()
+    return console.is_terminal and not console.is_dumb_terminal and in_main
 
 
 class _Messages:

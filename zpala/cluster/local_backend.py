@@ -57,7 +57,7 @@ class LocalBackend:
             port = config.node.probe_port + host.rank
             self._arguments += ["--set", f"node.probe_port={port}"]
         self._resume = resume
-        self._variables = {FOLLOWED_VARIABLE: "1", STARTED_VARIABLE: str(command_started_at())}
+        self._variables = {**plan.variables, FOLLOWED_VARIABLE: "1", STARTED_VARIABLE: str(command_started_at())}
         self._lock = threading.Lock()  # Another thread may call ``close`` while the process starts or ends.
         self._process: ChildProcess | None = None
         self._ended = ObservedNodeStatus()

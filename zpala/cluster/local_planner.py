@@ -19,24 +19,38 @@ from zpala.transport.topology_files import load_topology
 
 
 class LocalPlanner:
-    """Reads this machine's resources once, so that all seeds of a launch get the same plan."""
+    """Reads this machine's resources once, and plans runs on it.
 
-    def __init__(self, config: Config, preflight: PreflightResult) -> None:
+    ``known_gpus`` caches the number of working GPUs by device, because testing them takes seconds.
+    """
+
+    def __init__(self, config: Config, preflight: PreflightResult, known_gpus: dict[str, int]) -> None:
         self.workload = Workload(config, preflight.spec, preflight.workers, preflight.simulator)
-        self._machine = this_machine(config, working_gpus(device_for(config, preflight.spec), preload_nodes()))
-        self._learning = _learning_on(self._machine, self.workload)
+        device = device_for(config, preflight.spec)
+        if device not in known_gpus:
+            known_gpus[device] = working_gpus(device, preload_nodes())
+        self.machine = this_machine(config, known_gpus[device])
+        self.learning = _learning_on(self.machine, self.workload)
 
     def default_nodes(self) -> int:
-        return _allowed_nodes(self.workload.config, plan_machine(self._machine, self.workload, self._learning).nodes)
+        return self.allowed_nodes(plan_machine(self.machine, self.workload, self.learning).nodes)
+
+    def allowed_nodes(self, planned: int) -> int:
+        return _allowed_nodes(self.workload.config, planned)
+
+    def describe_share(self, nodes: int, cores_per_node: int) -> str:
+        """Returns the line of the plan for a run that has only a share of this machine."""
+        share = self.machine._replace(cores=min(self.machine.cores, nodes * cores_per_node))
+        return describe_plan(plan_machine(share, self.workload, self.learning, nodes), share, self.workload)
 
     def describe(self, nodes: int) -> list[str]:
         """Returns the lines that tell the user how ``nodes`` nodes will use this machine."""
-        plan = plan_machine(self._machine, self.workload, self._learning, nodes)
-        default = plan_machine(self._machine, self.workload, self._learning)
+        plan = plan_machine(self.machine, self.workload, self.learning, nodes)
+        default = plan_machine(self.machine, self.workload, self.learning)
         allowed = self.default_nodes()
         advice = f"To use more, give -n {allowed} (in Python, nodes={allowed})" if allowed > nodes else ""
-        idle = describe_idle_cores(plan, default, self._machine, self.workload, advice)
-        return [describe_plan(plan, self._machine, self.workload), *idle]
+        idle = describe_idle_cores(plan, default, self.machine, self.workload, advice)
+        return [describe_plan(plan, self.machine, self.workload), *idle]
 
 
 def nodes_on_ray(config: Config, preflight: PreflightResult | None, cpus: int, gpus: float) -> int:

@@ -37,12 +37,12 @@ class RayLaunch(SshLaunch):
 
     _saved_hosts = ""
 
-    def run(self) -> int:
+    def run(self, received: list[int]) -> int:
         self._plan.ray_address = connect()
         if self._unfetched:
             self._fetch_earlier_nodes()
         self._wait_for_machines()
-        return super().run()
+        return super().run(received)
 
     def _backend(self, host: Host) -> RayBackend:
         return RayBackend(self._plan, host, self._run, stop_limit_s(self._command.config))

@@ -73,7 +73,7 @@ class SlurmLaunch:
     ) -> None:
         self.display = display
         self._command = command
-        self._run = run
+        self.run = run
         self._machines = machines
         self._is_new = set(os.listdir(run)) == {"hosts.txt", LAUNCH_FILE}
         self._is_kept = False
@@ -82,7 +82,7 @@ class SlurmLaunch:
 
     def open(self) -> None:
         """Finds the run's existing Slurm jobs, and decides whether to reattach to them or to start all nodes anew."""
-        run = self._run
+        run = self.run
         machines = self._machines
         with suppress(OSError):  # ``open_rendezvous`` reports a directory that belongs to another user.
             run.chmod(stat.S_IMODE(run.stat().st_mode) & ~0o022)
@@ -114,7 +114,7 @@ class SlurmLaunch:
     def _warn_of_options(self) -> None:
         """Warns about options that the jobs ignore, or that they keep from an earlier command."""
         if ignored := ", ".join(self._options.ignored):
-            _log.warning("zpala ignores %s in --slurm. The jobs' output is in %s", ignored, self._run / FOLDER)
+            _log.warning("zpala ignores %s in --slurm. The jobs' output is in %s", ignored, self.run / FOLDER)
         machines = self._machines
         options = {"--setup": (machines.setup, self._plan.setup), "--python": (machines.python, self._plan.python)}
         for option, (given, kept) in options.items():
@@ -135,17 +135,17 @@ class SlurmLaunch:
                 submission.confirm()
         plan.site = slurm.site
         name = submission.patiently(slurm.cluster_name)
-        with writing(self._run):  # If this process is killed, a later one must find the jobs.
-            (self._run / FOLDER).mkdir(0o755, exist_ok=True)
-            write_atomically(self._run / CLUSTER_FILE, name)
-            (find_plan(self._run) or plan).model_copy(update={"site": plan.site}).save()
-        submission.queue = RunJobCache(self._run, slurm)
+        with writing(self.run):  # If this process is killed, a later one must find the jobs.
+            (self.run / FOLDER).mkdir(0o755, exist_ok=True)
+            write_atomically(self.run / CLUSTER_FILE, name)
+            (find_plan(self.run) or plan).model_copy(update={"site": plan.site}).save()
+        submission.queue = RunJobCache(self.run, slurm)
 
     def script(self, rank: int) -> str:
         plan = self._plan
         config = self._command.config
-        output = str(job_file(self._run, rank, ".out")).replace("%", "%%")
-        job = ["-P", "-m", "zpala.cluster.slurm.job", self._run.resolve(), rank, checkpoint_limit_s(config)]
+        output = str(job_file(self.run, rank, ".out")).replace("%", "%%")
+        job = ["-P", "-m", "zpala.cluster.slurm.job", self.run.resolve(), rank, checkpoint_limit_s(config)]
         command = [*python_command(plan.python or sys.executable), *job, *plan.variables]
         options = ["--export=ALL", *self._options.arguments]
         if self._options.cluster:
@@ -169,7 +169,7 @@ class SlurmLaunch:
         """Submits the job of the node ``rank`` on hold, unless the node already has a job or the run has finished."""
         if rank in self.submission.existing or self._is_finished or self._machines.dry_run:
             return
-        script = job_file(self._run, rank, ".sh")
+        script = job_file(self.run, rank, ".sh")
         try:
             script.parent.mkdir(0o755, exist_ok=True)
             script.touch(0o600)  # The lines of --setup and --export may hold secrets.
@@ -177,7 +177,7 @@ class SlurmLaunch:
             # The preflight check had this shell's variables, but a site may make sbatch withhold them.
             notices = self.submission.submit(rank, ["--export=ALL", *self._options.arguments, str(script)])
         except OSError as error:
-            raise unwritable(self._run, error) from None
+            raise unwritable(self.run, error) from None
         finally:
             with suppress(OSError):
                 script.unlink()  # Slurm has its own copy.
@@ -185,28 +185,29 @@ class SlurmLaunch:
 
     def prepare(self) -> None:
         """Writes the run's bookkeeping files, and its config.toml and code snapshot unless the command reattaches."""
-        with writing(self._run):
+        with writing(self.run):
             if self._is_new or not self._machines.dry_run:
                 self._save()
         self._is_kept = self._machines.dry_run
 
     def stop_surplus_jobs(self) -> None:
         queue = self.submission.queue
-        rendezvous = Rendezvous(self._run)
+        rendezvous = Rendezvous(self.run)
         for rank, job in self.submission.existing.items():
             if rank >= self._facts.nodes:
                 self.submission.patiently(partial(queue.slurm.stop_job, job, rendezvous, rendezvous.newest(rank)))
         queue.forget()
 
-    def watch(self, goal: Goal, received: list[int]) -> int:
+    def watch(self, received: list[int]) -> int:
         """Watches the jobs, and returns the exit status. ``received`` collects the POSIX signals to act on."""
-        nodes = [SlurmBackend(self._run, host, self.submission.queue) for host in hosts_of((), self._facts.nodes)]
+        nodes = [SlurmBackend(self.run, host, self.submission.queue) for host in hosts_of((), self._facts.nodes)]
+        goal = Goal.DETACH if self._machines.detach else Goal.RUN
         desired = DesiredState(goal, time.monotonic(), stop_limit_s(self._command.config), starts=False)
         observed_statuses = list(map(try_observe, nodes))
         for rank in self.submission.ids.keys() | self.submission.existing.keys():
             if rank < len(nodes) and observed_statuses[rank].problem:  # Its job exists, even if Slurm doesn't answer.
                 observed_statuses[rank] = ObservedNodeStatus(ProcessStage.QUEUED)
-        watch = ControlLoop(self._run, nodes, desired, self.display, received=received)
+        watch = ControlLoop(self.run, nodes, desired, self.display, received=received)
         with self.display, closing(NodeActionExecutor(nodes, observed_statuses)) as loop:
             for rank in self.submission.ids:
                 loop.nodes[rank] = replace(loop.nodes[rank], starts=(desired.since,))
@@ -214,24 +215,24 @@ class SlurmLaunch:
             observed = watch.run(loop)
             if not any(node.last.is_alive or node.last.problem for node in observed.nodes):
                 with suppress(OSError):
-                    (self._run / UNFETCHED).unlink()
+                    (self.run / UNFETCHED).unlink()
             return watch.summarise(observed)
 
     def close(self) -> None:
         if self._is_kept or self.submission.may_have_started:
             return
         if not self.submission.withdraw():
-            _log.warning("Slurm may have held jobs of this attempt. To cancel them: zpala stop %s", self._run)
+            _log.warning("Slurm may have held jobs of this attempt. To cancel them: zpala stop %s", self.run)
         elif self._is_new:
-            discard_plan(self._run)
-            shutil.rmtree(self._run, ignore_errors=True)
+            discard_plan(self.run)
+            shutil.rmtree(self.run, ignore_errors=True)
             with suppress(OSError):
                 if not (RUNS / "latest").exists():
                     (RUNS / "latest").unlink(missing_ok=True)
                 RUNS.rmdir()
 
     def _save(self) -> None:
-        run = self._run
+        run = self.run
         plan = self._plan
         command = self._command
         (run / FOLDER).mkdir(0o755, exist_ok=True)

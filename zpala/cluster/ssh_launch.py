@@ -98,8 +98,11 @@ class SshLaunch:
         wait_for = command.config.gossip.wait_for
         self._needed = len(hosts) if wait_for == "all" else min(wait_for, len(hosts))
 
-    def run(self) -> int:
-        """Starts the nodes or reattaches to them, watches them, and returns the launcher's exit status."""
+    def run(self, received: list[int]) -> int:
+        """Starts the nodes or reattaches to them, watches them, and returns the launcher's exit status.
+
+        ``received`` collects the POSIX signals to act on.
+        """
         with progress("connecting to the machines"):
             observed_statuses = in_parallel(self._nodes, try_observe)
         attaches = self._attaches(observed_statuses)
@@ -107,7 +110,7 @@ class SshLaunch:
             self._renew_plan()
             observed_statuses = list(map(renewed, observed_statuses))
         desired = DesiredState(self._goal, time.monotonic(), stop_limit_s(self._command.config), wait_for=self._needed)
-        watch = ControlLoop(self._run, self._nodes, desired, self._display, self._before_action)
+        watch = ControlLoop(self._run, self._nodes, desired, self._display, self._before_action, received=received)
         if attaches:
             self._save()
         with (

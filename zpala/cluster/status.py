@@ -47,7 +47,7 @@ from zpala.transport.status_client import ANSWER_S, key_among
 from zpala.transport.token import find_token
 
 WATCH_S = 2.0
-_TEXT_COLUMNS = ("node", "state", "job", "machine", "not heard")  # All others are aligned right.
+_TEXT_COLUMNS = ("node", "variant", "env", "state", "job", "machine", "not heard")  # All others are aligned right.
 
 
 class NodeReport(NamedTuple):

@@ -36,6 +36,8 @@ def check_source(source: SettingsSource, algorithm_name: str, algorithm: type[Al
 def _explain_unknown(key: str, settings: Collection[str], algorithm_name: str) -> str:
     """Returns the error message for the unknown setting ``key``, with a suggestion from ``settings``."""
     section, _, name = key.partition(".")
+    if section == "study":
+        return "[study] is a section of run files for zpala launch. To check the file, use zpala launch --dry-run."
     if key in SECTIONS:
         return f"{key} is a section, not a field. Write [{key}] and its fields below it."
     if section in SECTIONS:
@@ -46,7 +48,7 @@ def _explain_unknown(key: str, settings: Collection[str], algorithm_name: str) -
     else:
         name = name or key
         problem = f"unknown field {key!r}."
-        similar = suggest_names(section, ["preset", *SECTIONS])
+        similar = suggest_names(section, ["preset", "study", *SECTIONS])
 
     if same_name := _settings_named(name, settings):
         return f"{problem} Did you mean {same_name}?"

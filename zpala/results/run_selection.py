@@ -4,10 +4,11 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from zpala.config.study import BASELINE
 from zpala.errors import FINISHED_CODES, ExitCode, RunDirectoryError
 from zpala.runs.absent_nodes import has_seen_end
 from zpala.runs.process_status import read_process_facts
-from zpala.runs.study import BASELINE, read_study
+from zpala.runs.study import read_study
 
 NODES = "nodes"  # the name of the number of nodes among an experiment's settings
 ENVIRONMENT = "environment.id"  # For Atari, ``experiment_of`` replaces its value with the protocol.

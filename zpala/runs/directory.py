@@ -346,8 +346,7 @@ def write_run_files(run: Path, *, config_toml: str, hosts_text: str, resume: boo
     write(run / "config.toml", config_toml)
     write(run / "hosts.txt", hosts_text)
     _write_once(run / "run.json", json.dumps({"directory": str(run.resolve()), **process_facts()}, indent=2) + "\n")
-    if run.parent.name == "runs":
-        _point_latest(run)
+    point_latest(run)
 
 
 def node_directories(run: Path) -> list[Path]:
@@ -395,7 +394,10 @@ def _write_once(path: Path, text: str) -> None:
         partial.unlink()
 
 
-def _point_latest(run: Path) -> None:
+def point_latest(run: Path) -> None:
+    """Points runs/latest at a run or study, if that lies directly in a folder called runs."""
+    if run.parent.name != "runs":
+        return
     link = run.parent / "latest"
     with suppress(OSError):  # also if another node has just made the link
         if link.is_symlink() and link.readlink() != Path(run.name):

@@ -1,23 +1,25 @@
 """The folder of a study, which has one run for each variant, environment and seed.
 
 STUDY/
-  study.json                        lists the runs, see ``StudyRun``
+  study.json                        lists the runs, see ``StudyRecord``
   <variant>/<environment>/seed-N/   a run directory, see ``zpala.runs.directory``
   seed-N/                           the same, if the study has only seeds
+  discarded/                        runs that failed, and whose settings or code have changed since
+  stop                              written by zpala stop, for the study's launcher
 """
 
 import re
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
-from pydantic import BaseModel, ValidationError, field_validator
+from pydantic import BaseModel, PositiveInt, ValidationError, field_validator
 
+from zpala.config.study import BASELINE
 from zpala.errors import RunDirectoryError
-from zpala.runs.directory import write_atomically, writing
+from zpala.runs.directory import STOP_REQUEST, is_locked, write_atomically, writing
 from zpala.runs.manifest import manifest_of_run
 
 STUDY_FILE = "study.json"
-BASELINE = "baseline"  # the name of the only variant of a study that names none
 
 
 class StudyRun(BaseModel, frozen=True):
@@ -44,8 +46,13 @@ class StudyRun(BaseModel, frozen=True):
         return directory
 
 
-class _StudyFile(BaseModel):
+class StudyRecord(BaseModel):
+    """The content of study.json."""
+
     runs: list[StudyRun]
+    # For each variant, the names of the settings that the user gave, and "nodes" if it has its own number of nodes.
+    given: dict[str, list[str]] = {}
+    cores_per_node: PositiveInt | None = None  # It is kept only for a budget in time.
 
 
 def read_study(folder: Path) -> list[StudyRun] | None:
@@ -54,11 +61,16 @@ def read_study(folder: Path) -> list[StudyRun] | None:
     Raises:
         RunDirectoryError: study.json is damaged.
     """
+    return read_record(folder).runs or None
+
+
+def read_record(folder: Path) -> StudyRecord:
+    """Returns the study in ``folder``, which has no runs if there is none. Raises RunDirectoryError."""
     file = folder / STUDY_FILE
     try:
-        return _StudyFile.model_validate_json(file.read_bytes()).runs
+        return StudyRecord.model_validate_json(file.read_bytes())
     except FileNotFoundError, NotADirectoryError:
-        return _unlisted_seeds(folder) or None
+        return StudyRecord(runs=_unlisted_seeds(folder))
     except OSError as error:
         raise RunDirectoryError(f"{file}: can't read it ({error.strerror}).") from None
     except ValidationError as error:
@@ -69,9 +81,24 @@ def read_study(folder: Path) -> list[StudyRun] | None:
         ) from None
 
 
-def write_study(folder: Path, runs: list[StudyRun]) -> None:
+def write_record(folder: Path, record: StudyRecord) -> None:
     with writing(folder):
-        write_atomically(folder / STUDY_FILE, _StudyFile(runs=runs).model_dump_json(indent=2) + "\n")
+        write_atomically(folder / STUDY_FILE, record.model_dump_json(indent=2) + "\n")
+
+
+def started_runs(path: Path) -> list[Path]:
+    """Returns the directories of the runs that have started if ``path`` is a study, or else ``path`` alone."""
+    study = read_study(path)
+    if study is None:
+        return [path]
+    return [path / run.directory for run in study if (path / run.directory / "config.toml").exists()]
+
+
+def request_stop(path: Path) -> None:
+    """Tells the launcher of the study in ``path``, if there is one, to stop its runs and to start no further ones."""
+    if (path / STUDY_FILE).exists() and is_locked(path):
+        with writing(path):
+            (path / STOP_REQUEST).touch()
 
 
 def _unlisted_seeds(folder: Path) -> list[StudyRun]:

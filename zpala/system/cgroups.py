@@ -12,7 +12,7 @@ from pathlib import Path
 
 from zpala.system.slurm_allocation import allocated_cores
 
-CORES_VARIABLE = "CORES_FROM_ZPALA"  # the number of cores that ``zpala launch --ray`` has reserved for this node
+CORES_VARIABLE = "CORES_FROM_ZPALA"  # the number of cores that a study or a launch on Ray has reserved for this node
 
 
 def reserved_cores() -> int | None:

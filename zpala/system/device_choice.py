@@ -4,6 +4,7 @@ PyTorch's own checks are not enough: ``device_count`` includes GPUs whose driver
 ``is_available`` accepts GPUs for which this build has no kernels.
 """
 
+import os
 import warnings
 from contextlib import suppress
 from multiprocessing.connection import Connection
@@ -15,6 +16,7 @@ from zpala.errors import Error
 from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod
 from zpala.system.slurm_allocation import lacks_gpu
 
+FIRST_GPU_VARIABLE = "FIRST_GPU_FROM_ZPALA"  # A study spreads its runs over the GPUs with it.
 _CPU = torch.device("cpu")
 
 
@@ -31,6 +33,7 @@ def choose_device(name: str, node: int) -> DeviceChoice:
 
     Raises Error if ``name``, the value of ``node.device``, asks for a GPU that doesn't work.
     """
+    node += int(os.environ.get(FIRST_GPU_VARIABLE, "0"))
     if name == "auto":
         choice = _choose_automatically(node)
     else:

@@ -195,7 +195,7 @@ def test_seeds_run_side_by_side_and_are_evaluated_together(cluster: SlurmCluster
         *(Path(run).name for run in runs),
         "latest",
     ]
-    assert "None was submitted" in cluster.run(f"{launch.replace('1,3', '4')} --dry-run")
+    assert "None was submitted" in cluster.run(f"{launch.replace('--seeds 1,3', '--seed 4')} --dry-run")
     assert re.search("s4__.* is left out", cluster.run("zpala plot runs/*"))
     first, second, both = json.loads(cluster.run("zpala eval runs/* --episodes 2 --json 2>/dev/null"))["scores"]
     assert (first["node"], second["node"], both["node"]) == ("seed 1", "seed 3", "2 seeds")
@@ -209,7 +209,7 @@ def test_ctrl_c_stops_all_seeds_and_is_named_for_each(cluster: SlurmCluster) -> 
         wait_for_line(node / "metrics.jsonl", "env_steps")
     cluster.send("zpala launch", signal.SIGINT)
     assert watcher.end() == ExitCode.INTERRUPTED
-    assert re.findall("stopped by (.*) after", watcher.text) == ["Ctrl-C", "Ctrl-C"]
+    assert re.findall(r"seed (\d): stopped by Ctrl-C", watcher.text) == ["1", "2"]
     assert all(map(newest_state, nodes))
     wait_until(lambda: not cluster.jobs())
 

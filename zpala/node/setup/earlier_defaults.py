@@ -14,6 +14,7 @@ from pathlib import Path
 from zpala.config.cli_options import table_of
 from zpala.config.precedence import extends_a2c, field_defaults, load_config, names_that_differ
 from zpala.config.sections import Config
+from zpala.config.settings_source import SettingsSource
 from zpala.config.task_preset import is_preset_open
 from zpala.config.toml_files import file_source, preset_names
 from zpala.errors import Error, RunDirectoryError
@@ -31,16 +32,17 @@ _log = logging.getLogger(__name__)
 class Command:
     """The settings of a command as the user gave them, and the facts that select the runs that it may continue."""
 
-    run_file: Path | None
+    run_file: Path | SettingsSource | None
     overrides: Mapping[str, object]
     launcher: LaunchMethod = LaunchMethod.MANUAL
     origin: str = ""  # see ``Invocation.origin``; "" matches all
     nodes: int | None = None  # the number of nodes, if the run must have it
-    seeds: Sequence[int] = ()
+    seeds: Sequence[int] = ()  # The command may continue the numbered runs of all these seeds.
     may_resume: bool = True
 
     def given_names(self) -> set[str]:
-        names = [*self.overrides, *(file_source(self.run_file).values if self.run_file else ())]
+        file = file_source(self.run_file) if isinstance(self.run_file, Path) else self.run_file
+        names = [*self.overrides, *(file.values if file else ())]
         return {table_of(name) or name for name in names}
 
 
@@ -97,7 +99,7 @@ def _candidates(config: Config, command: Command, rendezvous: Path | None) -> It
     for seed in command.seeds or [config.run.seed]:
         named = rendezvous or config.run.directory
         if named is not None:
-            runs = [named / f"seed-{seed}" if command.seeds else named]
+            runs = [named]
         else:
             variants = [config.with_run(seed=seed).model_copy(update={"preset": preset}) for preset in presets]
             numbered = [run for variant in variants for run in numbered_runs_of(variant, command.origin)]

@@ -51,6 +51,7 @@ from zpala.runs.manifest import (
 )
 from zpala.runs.process_status import read_process_facts
 from zpala.runs.rendezvous import Rendezvous, facts_of
+from zpala.runs.study import STUDY_FILE
 from zpala.system.paths import user_path
 from zpala.transport.peers_option import read_hosts
 
@@ -67,7 +68,7 @@ class Invocation:
     manifest: Manifest
     hosts_text: str
     node: str | None  # None stands for ``zpala launch``, which runs all nodes.
-    is_seed: bool = False  # In a launch with several seeds, a finished run is reused, too.
+    is_seed: bool = False  # In a study, a finished run is reused, too.
     facts: LaunchInfo = field(default_factory=LaunchInfo)  # A new run gets them as its launch.json.
     runs: Path = RUNS  # the folder of the runs without ``--run-dir``
 
@@ -155,6 +156,8 @@ def resumed_launch(argument: Path | None, overrides: Mapping[str, object], *, tr
             f"{run}: this is a checkpoint, and --resume continues a run from its newest one. To go back to it, "
             f"repeat the run's first command with --init-from {shlex.quote(str(run))} --set run.init_state=true."
         )
+    if (run / STUDY_FILE).exists():
+        raise ConfigError(f"{run}: this is a study. To continue it, repeat its command, without --resume.")
     if not (run / "config.toml").is_file():
         raise ConfigError(
             f"{run}: this is no run directory: it has no config.toml. Name the directory that "
@@ -228,8 +231,8 @@ def earlier_manifest(config: Config, resume: ResumeMode) -> Manifest | None:
     return None
 
 
-def earlier_node_count(command: Invocation) -> int | None:
-    """Returns the number of nodes of the run that ``command``, a ``zpala launch`` without -n, continues, or None."""
+def earlier_launch(command: Invocation) -> Path | None:
+    """Returns the run that ``command``, a ``zpala launch`` without -n, continues, or None."""
     named = command.config.run.directory
     for run in [named] if named else _numbered_runs(_stem(command.config, command.origin), command.runs):
         facts = read_facts(run)
@@ -238,7 +241,7 @@ def earlier_node_count(command: Invocation) -> int | None:
             continue
         with suppress(RunDirectoryError):  # ``choose_run`` reports it.
             if named or (_differences(command, directories[0]) == {} and not _obstacle(command, run)):
-                return facts.nodes or None
+                return run
     return None
 
 

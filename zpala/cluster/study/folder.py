@@ -1,0 +1,233 @@
+"""Gives each run of a study its directory, and keeps a later command from mixing its results with different ones."""
+
+import itertools
+import os
+import re
+import shlex
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from zpala.errors import ConfigError, ExitCode, RunDirectoryError
+from zpala.node.setup.run_choice import has_finished
+from zpala.runs.checkpoints import checkpoint_paths
+from zpala.runs.directory import (
+    STOP_REQUEST,
+    UNFETCHED,
+    LaunchMethod,
+    directory_name,
+    is_locked,
+    lock,
+    point_latest,
+    read_facts,
+    writing,
+)
+from zpala.runs.manifest import Differences, Manifest, describe_differences, manifest_of_run
+from zpala.runs.process_status import read_process_facts
+from zpala.runs.study import StudyRecord, StudyRun, read_record, write_record
+from zpala.system.user_code.file_importer import file_label
+from zpala.system.user_code.references import comparable_name
+
+OWN_NODES = "nodes"  # This name is among the given ones of a variant that has its own number of nodes.
+_DISCARDED = "discarded"
+# A single run may change these when it moves to another machine. They change a variant's results, too.
+_NODE_SETTINGS = ("node.num_envs", "node.overlap", "node.games_per_core")
+_FAILURES = (ExitCode.UNEXPECTED, ExitCode.USAGE, ExitCode.NUMERICAL, ExitCode.ENVIRONMENT)
+
+
+class Experiment(NamedTuple):
+    """A variant on one environment, as the current command describes it."""
+
+    variant: str
+    given: Collection[str]  # see ``StudyRecord.given``
+    manifest: Manifest
+    nodes: int
+
+
+class StudyFolder:
+    """The runs in the folder ``path``, and those that the current command adds. Only ``opened`` writes."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        if (path / "hosts.txt").exists() and (path / "run.json").exists():
+            raise RunDirectoryError(f"{path} is the directory of a single run. Give the study another --run-dir.")
+        if is_locked(path):
+            raise RunDirectoryError(
+                f"{path}: another zpala launch trains this study. Wait for its end, or use zpala stop "
+                f"{shlex.quote(str(path))}."
+            )
+        record = read_record(path)
+        self.cores_per_node = record.cores_per_node
+        self._given = record.given
+        self._earlier = {_key(run): run for run in record.runs if (path / run.directory).exists()}
+        self._wanted: dict[tuple[str, str, int], StudyRun] = {}
+        self._env_ids = {comparable_name(run.env): run.env for run in self._earlier.values()}
+        self._taken = {run.directory for run in self._earlier.values()}
+        self._begun: dict[StudyRun, Manifest] = {}
+        self._outdated: set[StudyRun] = set()
+        for run in self._earlier.values():
+            self._read(run)
+
+    def add(self, variant: str, env: str, seed: int, *, has_only_seeds: bool) -> Path:
+        """Lists a run of the current command, and returns its directory."""
+        key = (variant, comparable_name(env), seed)
+        if key in self._wanted:
+            raise ConfigError(f"two environments of the study are called {file_label(env)}. Rename one of them.")
+        run = self._earlier.get(key)
+        if run is None:
+            name = directory_name(env_label(env))
+            folders = (Path(variant, folder) for folder in _numbered(name))
+            directories = (folder / f"seed-{seed}" for folder in itertools.chain([Path()][:has_only_seeds], folders))
+            directory = next(directory for directory in directories if directory not in self._taken)
+            # Reports group the runs by this id, which must not change if the user's project moves.
+            env = self._env_ids.setdefault(comparable_name(env), env)
+            run = StudyRun(variant=variant, env=env, seed=seed, directory=directory)
+            self._taken.add(directory)
+            self._read(run)
+        self._wanted[key] = run
+        return self.path / run.directory
+
+    @property
+    def has_begun(self) -> bool:
+        return bool(self._begun)
+
+    def earlier_run(self, variant: str, env: str) -> Path | None:
+        """Returns the directory of a run of ``variant`` on ``env`` with a result, preferably an unfinished one."""
+        runs = [self.path / run.directory for run in self._begun if _key(run)[:2] == (variant, comparable_name(env))]
+        return min(filter(_has_result, runs), key=has_finished, default=None)
+
+    def earlier_nodes(self) -> int | None:
+        """Returns the number of nodes with which the study's runs began, unless their variant has its own."""
+        return next(map(self._nodes, self._begun_with_shared_nodes()), None)
+
+    def is_outdated(self, directory: Path) -> bool:
+        """Returns whether ``opened`` will discard the run in ``directory``."""
+        return any(self.path / run.directory == directory for run in self._outdated)
+
+    def check(self, experiments: Sequence[Experiment]) -> None:
+        """Raises RunDirectoryError if a run that has begun differs from its variant in ``experiments``.
+
+        A run without a result is only marked as outdated, because the change may be the fix for its failure.
+        """
+        for run, manifest in self._begun.items():
+            differences = self._differences(run, manifest, experiments)
+            directory = self.path / run.directory
+            if differences and _has_result(directory):
+                raise RunDirectoryError(
+                    f"{directory} began with other settings or code than the variant {run.variant} has now: "
+                    f"{describe_differences(differences)}. Give the variant a new name, or the study another "
+                    f"--run-dir. To train the variant anew, delete {self._directories_of(run.variant)}."
+                )
+            if differences:
+                self._outdated.add(run)
+        shared = [experiment.nodes for experiment in experiments if OWN_NODES not in experiment.given]
+        for run in self._begun_with_shared_nodes() if shared else ():
+            if self._nodes(run) != shared[0] and _has_result(self.path / run.directory):
+                raise RunDirectoryError(
+                    f"{self.path}: the study's runs have {self._nodes(run)} node(s), and the new ones would have "
+                    f"{shared[0]}. Leave out -n. To compare numbers of nodes, add a variant: "
+                    f"--variant NAME='-n {shared[0]}'."
+                )
+        self._given |= {experiment.variant: sorted(experiment.given) for experiment in experiments}
+
+    @contextmanager
+    def opened(self) -> Iterator[list[str]]:
+        """Locks the folder, discards the outdated runs, and writes study.json. Yields lines for the user."""
+        with writing(self.path):
+            self.path.mkdir(parents=True, exist_ok=True)
+            descriptor = lock(self.path)
+        try:
+            with writing(self.path):
+                (self.path / STOP_REQUEST).unlink(missing_ok=True)
+                lines = [self._discard(run) for run in self._begun if run in self._outdated]
+                for run in self._wanted.values():
+                    # A local launch that was killed in its first seconds leaves a directory that can't be resumed.
+                    is_local = read_facts(self.path / run.directory).launcher is LaunchMethod.LOCAL
+                    if is_local and run not in self._begun and not _has_result(self.path / run.directory):
+                        self._discard(run)
+            record = StudyRecord(runs=self._runs(), given=self._given, cores_per_node=self.cores_per_node)
+            write_record(self.path, record)
+            point_latest(self.path)
+            yield lines
+        finally:
+            with suppress(OSError):
+                (self.path / STOP_REQUEST).unlink()
+            os.close(descriptor)
+
+    def _runs(self) -> list[StudyRun]:
+        """Returns the runs by variant, in the command's order. The baseline stays first if the command omits it."""
+        wanted = list(self._wanted.values())
+        kept = [run for key, run in self._earlier.items() if key not in self._wanted and run not in self._outdated]
+        baseline = [run.variant for run in self._earlier.values()][:1]
+        variants = [run.variant for run in wanted]
+        order = list(dict.fromkeys([*(set(baseline) - set(variants)), *variants, *(run.variant for run in kept)]))
+        return sorted([*kept, *wanted], key=lambda run: order.index(run.variant))
+
+    def _read(self, run: StudyRun) -> None:
+        if manifest := manifest_of_run(self.path / run.directory):
+            self._begun[run] = manifest
+
+    def _nodes(self, run: StudyRun) -> int:
+        return read_facts(self.path / run.directory).nodes
+
+    def _begun_with_shared_nodes(self) -> list[StudyRun]:
+        return [run for run in self._begun if OWN_NODES not in self._given.get(run.variant, ())]
+
+    def _differences(self, run: StudyRun, manifest: Manifest, experiments: Sequence[Experiment]) -> Differences:
+        """Compares ``run``, which has ``manifest``, with its variant in ``experiments``, if it is among them."""
+
+        def has_same_env(experiment: Experiment) -> bool:
+            return comparable_name(experiment.manifest.settings["environment.id"]) == comparable_name(run.env)
+
+        now = max((other for other in experiments if other.variant == run.variant), key=has_same_env, default=None)
+        if now is None:
+            return {}
+        differences = manifest.differences(now.manifest)
+        local = manifest.local_differences(now.manifest)
+        differences |= {name: local[name] for name in _NODE_SETTINGS if name in local and name in manifest.settings}
+        if not has_same_env(now):  # Another environment may get other defaults, and has its own spaces and files.
+            names = {*self._given.get(run.variant, ()), *now.given, *(manifest.sources.keys() & now.manifest.sources)}
+            differences = {name: differences[name] for name in sorted(differences.keys() & names - {"environment.id"})}
+        differences.pop("run.seed", None)
+        for name in differences.keys() & (manifest.checksums().keys() & now.manifest.checksums().keys()):
+            differences[name] = ("original", "edited")
+        if self._nodes(run) != now.nodes:
+            differences["nodes"] = (self._nodes(run), now.nodes)
+        return differences
+
+    def _directories_of(self, variant: str) -> str:
+        tops = [run.directory.parts[0] for run in self._begun if run.variant == variant]
+        names = dict.fromkeys(re.sub("^seed-[0-9]+$", "seed-*", top) for top in tops)
+        return " and ".join(str(self.path / name) for name in names)
+
+    def _discard(self, run: StudyRun) -> str:
+        """Moves the directory of ``run`` out of the way, and returns a line that says so."""
+        parent = self.path / _DISCARDED / run.directory.parent
+        target = next(parent / name for name in _numbered(run.directory.name) if not (parent / name).exists())
+        parent.mkdir(parents=True, exist_ok=True)
+        (self.path / run.directory).rename(target)
+        return f"{self.path / run.directory} had no result, and its settings or code have changed. It is now {target}"
+
+
+def env_label(env: str) -> str:
+    """Returns the short name of an environment: "Pong" for "ALE/Pong-v5", and a file without its folder."""
+    return re.sub(r"^ALE/(\w+)-v5$", r"\1", file_label(env))
+
+
+def _key(run: StudyRun) -> tuple[str, str, int]:
+    return run.variant, comparable_name(run.env), run.seed
+
+
+def _numbered(name: str) -> Iterator[str]:
+    yield name
+    yield from (f"{name}.{number}" for number in itertools.count(2))
+
+
+def _has_result(run: Path) -> bool:
+    """Returns whether ``run`` may still be training, has finished, or has a checkpoint and has not failed."""
+    nodes = list(run.glob("nodes/*/"))
+    if (run / UNFETCHED).exists() or any(map(is_locked, [run, *nodes])) or has_finished(run):
+        return True
+    has_failed = any(process and process.exit_code in _FAILURES for process in map(read_process_facts, nodes))
+    return not has_failed and any(checkpoint_paths(node / "checkpoints") for node in nodes)
