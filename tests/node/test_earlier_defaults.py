@@ -47,6 +47,14 @@ def values(config: Config) -> tuple[object, object]:
     return config.values()["algorithm.gamma"], config.values()["environment.max_episode_steps"]
 
 
+@pytest.mark.parametrize("given", [{}, {"run.total_env_steps": 5000}], ids=["default", "given"])
+def test_a_time_replaces_the_default_budget_of_an_earlier_run_but_not_a_given_one(given: dict[str, object]) -> None:
+    run = start_run(launch_of(settings(given)))
+    resumed, _ = resumed_launch(run, {"run.time": "1m"}, trust=False)
+    repeated = settings({**given, "run.time": "1m", "run.directory": str(run)})
+    assert resumed.run.budget == repeated.run.budget == (given.get("run.total_env_steps"), 60)
+
+
 def test_a_run_keeps_its_values_through_every_later_resume(preset: Path, caplog: pytest.LogCaptureFixture) -> None:
     run = start_run(launch_of(settings()))
     preset.write_text(AFTER)

@@ -19,6 +19,7 @@ from zpala.errors import FINISHED_CODES, ConfigError, Error, ExitCode, list_name
 from zpala.runs.directory import STOP_REQUEST
 from zpala.runs.progress import DisplayState
 from zpala.system.cgroups import CORES_VARIABLE
+from zpala.system.command_start import mark_command_start
 from zpala.system.device_choice import FIRST_GPU_VARIABLE
 
 _STOPPED_CODES = (ExitCode.STOPPED, ExitCode.INTERRUPTED, ExitCode.HANGUP)
@@ -95,6 +96,7 @@ class Scheduler:
                     f"{list_names(edited)} has changed since the study began, so this run would differ from the "
                     "others. Undo the change, or give the variant a new name."
                 )
+            mark_command_start()  # Each run gets the whole of a budget in time.
             return self._launcher_of(run, variables).run().status
 
         self._record(run, launch)
