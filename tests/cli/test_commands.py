@@ -18,6 +18,7 @@ from zpala import __version__
 from zpala.cli import commands as cli
 from zpala.cluster import launch
 from zpala.config.sections import Config
+from zpala.config.task_preset import CONTINUOUS_PRESET
 from zpala.errors import ExitCode
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -207,3 +208,21 @@ def test_launch_refuses_a_replay_beyond_the_memory_of_all_its_nodes(
     assert said is not None, text
     assert 10_000_000 < int(said[1].replace(",", "")) < 100_000_000
     assert not folder.exists()
+
+
+@pytest.mark.slow
+def test_the_launcher_and_config_show_name_the_tasks_preset(run, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    plan = run("launch", "--env", "Pendulum-v1", "--dry-run")[1].splitlines()[0]
+    assert plan.endswith(f"; preset {CONTINUOUS_PRESET} for continuous actions")
+    assert f'preset = "{CONTINUOUS_PRESET}"' in run("config", "show", "--env", "Pendulum-v1")[1]
+
+
+@pytest.mark.slow
+def test_a_variant_with_another_learning_rate_keeps_the_preset_of_its_baseline(run, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    variants = ("--variant", "baseline", "--variant", "fast=--lr 0.01", "--variant", "other=--algorithm a2c --lr 0.01")
+    status, out, error = run("launch", "--env", "Pendulum-v1", *variants, "--dry-run")
+    assert status == 0, error
+    lines = [line for line in out.splitlines() if f"preset {CONTINUOUS_PRESET} for" in line]
+    assert [any(name in line for line in lines) for name in ("baseline", "fast", "other")] == [True, True, False], out

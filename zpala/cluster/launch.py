@@ -52,7 +52,7 @@ from zpala.cluster.timeouts import stop_limit_s
 from zpala.config.sections import Config
 from zpala.config.settings_source import SettingsSource
 from zpala.config.study import NODES_MAX
-from zpala.config.task_preset import with_task_preset
+from zpala.config.task_preset import describe_preset, with_task_preset
 from zpala.errors import ConfigError, Error, ExitCode, RunDirectoryError
 from zpala.gossip.hosts import Host, parse_hosts
 from zpala.node.setup.earlier_defaults import Command, with_earlier_defaults
@@ -227,7 +227,9 @@ def print_plan(config: Config, *, nodes: int | RemoteOptions | None, resume: boo
         return
     count = launcher.count_nodes()
     if isinstance(nodes, RemoteOptions):
-        print_result(f"{PLAN_PREFIX}{count} node(s) on Ray")
+        print_result(
+            f"{PLAN_PREFIX}{count} node(s) on Ray{describe_preset(launcher.config, launcher.manifest.task_preset)}"
+        )
         return
     for line in launcher.planner.describe(count):
         print_result(line)
@@ -359,9 +361,8 @@ class Launcher:
             print_result(f"{host.rank}  {host.label}")
         with progress("connecting to the machines"):
             check_logins(self._hosts, self._launch_plan(self.config))
-        print_result(
-            f"{PLAN_PREFIX}{len(self._hosts)} node(s) over ssh. All machines answer, and have this version of zpala"
-        )
+        plan = f"{len(self._hosts)} node(s) over ssh{describe_preset(self.config, self.manifest.task_preset)}"
+        print_result(f"{PLAN_PREFIX}{plan}. All machines answer, and have this version of zpala")
 
     @property
     def given_nodes(self) -> int:

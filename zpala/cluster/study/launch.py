@@ -17,14 +17,16 @@ from zpala.cluster.study.plan import Demand, StudyPlan, plan_nodes, plan_study
 from zpala.cluster.study.scheduler import Scheduler
 from zpala.config.cli_options import command_line_source, table_of
 from zpala.config.precedence import load_config
-from zpala.config.sections import Config
+from zpala.config.sections import Config, fields
 from zpala.config.settings_source import SettingsSource
 from zpala.config.study import Study, Variant
+from zpala.config.task_preset import is_preset_open
 from zpala.environments.adapters.create import takes_instance
 from zpala.environments.adapters.instance_identity import PARAMETER
 from zpala.errors import ConfigError, Error, ExitCode, RunDirectoryError, list_names
 from zpala.node.reporting.next_commands import zpala_executable
 from zpala.node.setup.plan_messages import PLAN_PREFIX
+from zpala.rl.algorithms.a2c import A2CSettings
 from zpala.runs.directory import RUNS, directory_name, read_facts
 from zpala.runs.progress import DisplayState
 from zpala.system.signals import exit_status_after
@@ -154,9 +156,25 @@ def _prepare(
     earlier_nodes = folder.earlier_nodes() if folder else None
     findings = StudyFindings({}, [])
     groups = []
+    presets: dict[str, str | None] = {}  # by the settings that choose them, so that variants share a preflight check
+
+    def preset_without(
+        tuned: set[str], overrides: Mapping[str, object], nodes: int | RemoteOptions | None
+    ) -> str | None:
+        others = {name: value for name, value in overrides.items() if name not in tuned}
+        plain = load_config(study.run_file, others)
+        if not is_preset_open(plain):
+            return None
+        if repr(others) not in presets:
+            presets[repr(others)] = Launcher(plain, nodes, False, verbose, study=findings).config.preset
+        return presets[repr(others)]
+
     for (variant, config, overrides), directories in zip(loaded, all_directories, strict=True):
         with _naming(variant, env_label(config.environment.id) if study.envs else ""):
             nodes = choose_nodes(variant.nodes or study.nodes, machines, None, earlier_nodes)
+            # Otherwise a variant with another learning rate would lose the preset that its baseline gets.
+            if (tuned := _tuned_settings(variant)) and (preset := preset_without(tuned, overrides, nodes)):
+                config = load_config(study.run_file, overrides, task_preset=preset)
             seed, directory = next(iter(directories.items()))
             if folder is not None:
                 directory = folder.earlier_run(variant.name, config.environment.id) or directory
@@ -178,6 +196,12 @@ def _prepare(
         ]
         groups.append(_Group(variant, {table_of(name) or name for name in names}, launcher, runs))
     return folder, groups
+
+
+def _tuned_settings(variant: Variant) -> set[str]:
+    """Returns the names of the hyperparameters of A2C and of the network that ``variant`` changes."""
+    names = {name for name, _ in fields(A2CSettings) if name.startswith(("algorithm.", "network."))}
+    return (names - {"algorithm.name", "network.name"}) & variant.settings.values.keys()
 
 
 @contextmanager
