@@ -37,6 +37,7 @@ if typing.TYPE_CHECKING:
     from zpala.results.controller_comparison import Comparison
     from zpala.results.evaluate import Evaluation, Score
     from zpala.results.policy import Policy
+    from zpala.results.report import Report
     from zpala.rl.algorithms.a2c import A2C, A2CSettings
     from zpala.rl.algorithms.dqn import DQN, DQNSettings
     from zpala.rl.algorithms.nstep_q import NStepQ, NStepQSettings
@@ -88,6 +89,7 @@ __all__ = [
     "PerStep",
     "Policy",
     "ReplaySettings",
+    "Report",
     "Rollout",
     "Run",
     "RunDirectoryError",
@@ -139,6 +141,7 @@ _NAMES_BY_MODULE = {
     "zpala.results.controller_comparison": ["Comparison"],
     "zpala.results.evaluate": ["Evaluation", "Score"],
     "zpala.results.policy": ["Policy"],
+    "zpala.results.report": ["Report"],
     "zpala.rl.algorithms.a2c": ["A2C", "A2CSettings"],
     "zpala.rl.algorithms.dqn": ["DQN", "DQNSettings"],
     "zpala.rl.algorithms.nstep_q": ["NStepQ", "NStepQSettings"],

@@ -24,9 +24,11 @@ from zpala.config.validation import hint_for_option
 from zpala.errors import ConfigError, Error, ExitCode, RunDirectoryError, describe_status
 from zpala.node.setup.run_choice import resumed_launch
 from zpala.results.episode_plot import draw_episode
-from zpala.results.evaluate import Evaluation, EvaluationOptions, evaluate_runs
+from zpala.results.evaluate import Evaluation, EvaluationOptions
 from zpala.results.plot import plot_runs
 from zpala.results.policy import Policy
+from zpala.results.report import Report, evaluate_paths
+from zpala.results.stored_evaluations import Request
 from zpala.results.transition_table import read_steps
 from zpala.results.video import record_video
 from zpala.runs.checkpoints import result_path
@@ -100,8 +102,9 @@ class TrainOptions(TypedDict, total=False):
 
 
 def evaluate(
-    run: AnyPath,
+    run: AnyPath | Sequence[AnyPath],
     *,
+    out: AnyPath | Sequence[AnyPath] = (),
     episodes: int = 30,
     checkpoint: str | None = None,
     all_nodes: bool = False,
@@ -113,14 +116,17 @@ def evaluate(
     algorithm: Code | None = None,
     network: Code | None = None,
     wrappers: Sequence[Code] | None = None,
+    unfinished: bool = False,
+    fresh: bool = False,
     trust: bool = False,
-) -> Evaluation:
-    """Plays episodes with the trained agent of a run, as ``zpala eval`` does.
+) -> Evaluation | Report:
+    """Plays episodes with the trained agent of a run, or with all agents of a study, as ``zpala eval`` does.
 
     For a run directory, the agent has the average of all nodes' parameters.
 
     Args:
-        run: A run directory, the folder of one node, or one checkpoint.
+        run: A run directory, the folder of one node, or one checkpoint. Or a list of them, or the folder of a study.
+        out: Files to write: the table as .csv, .md or .tex, and the figure as .pdf, .png or .svg.
         episodes: Number of episodes per agent.
         checkpoint: "best" for the model with the best evaluation during training, or the name of a
             checkpoint's folder. By default, the newest checkpoint.
@@ -135,12 +141,14 @@ def evaluate(
         algorithm: An algorithm class that replaces the run's.
         network: A network class that replaces the run's.
         wrappers: Wrappers that replace the run's.
+        unfinished: Whether a study's runs that have failed, were stopped or are still running count, too.
+        fresh: Whether the runs of a report play again, instead of using their stored evaluations.
         trust: Whether to execute the code that the run names, even if you have not trained the run
             on this machine.
 
     Returns:
-        The scores. That of the run's agent comes last. With a
-        controller, ``comparison`` says whether the agent is better.
+        For one run, an ``Evaluation``. The score of the run's agent comes last. With a controller, ``comparison`` says
+        whether the agent is better. For a study, for several runs, or with ``out``, a ``Report``.
 
     Raises:
         ConfigError: The run has no such checkpoint, this machine can't create its environment, or
@@ -155,13 +163,9 @@ def evaluate(
         ```
     """
     overrides = _overrides(env, algorithm, network, env_args, controller, wrappers)
-    return evaluate_runs(
-        [Path(run)],
-        EvaluationOptions(index(episodes), stochastic=stochastic, seed=index(seed), all_nodes=all_nodes),
-        checkpoint=checkpoint,
-        overrides=overrides,
-        trust=trust,
-    )
+    options = EvaluationOptions(index(episodes), stochastic=stochastic, seed=index(seed), all_nodes=all_nodes)
+    request = Request(options, checkpoint=checkpoint, overrides=overrides, trust=trust)
+    return evaluate_paths(_paths(run), request, out=_paths(out), unfinished=unfinished, fresh=fresh)
 
 
 def load_policy(
@@ -223,23 +227,25 @@ def plot(
     over: str = "env_steps",
     metric: str | None = None,
     baseline: float | None = None,
+    unfinished: bool = False,
 ) -> Path:
-    """Draws the learning curves of one or several runs, as ``zpala plot`` does.
+    """Draws the learning curves of a study, or of one or several runs, as ``zpala plot`` does.
 
     It also writes the plotted points to a .csv file with the same name as ``out``.
 
     Args:
-        runs: One run directory, or several.
-        out: The .png or .svg file to write. By default, curves.png in the first run directory.
+        runs: The folder of a study or a run directory, or several.
+        out: The .png, .svg or .pdf file to write. By default, curves.png in the first of these folders.
         over: The horizontal axis: "env_steps", "env_steps_per_node" or "minutes".
         metric: A metric to draw instead of the return, such as "env/is_success".
         baseline: The height of a horizontal line, such as the return without control.
+        unfinished: Whether a study's runs that have failed, were stopped or are still running count, too.
 
     Returns:
         The path of the image.
 
     Raises:
-        ConfigError: No run has ``metric``, or ``out`` is neither .png nor .svg.
+        ConfigError: No run has ``metric``, or ``out`` is not .png, .svg or .pdf.
         RunDirectoryError: A run has nothing to draw, or ``out`` can't be written.
 
     Example:
@@ -249,7 +255,7 @@ def plot(
     """
     paths = _paths(runs)
     file = paths[0] / "curves.png" if out is None else Path(out)
-    plot_runs(paths, out=file, over=over, metric=metric, baseline=baseline)
+    plot_runs(paths, out=file, over=over, metric=metric, baseline=baseline, unfinished=unfinished)
     return file
 
 
@@ -274,7 +280,7 @@ def plot_episode(
 
     Args:
         run: A run directory, the folder of one node, one checkpoint, or ``run / "best"``.
-        out: The .png or .svg file to write. By default, episode.png in the run directory.
+        out: The .png, .svg or .pdf file to write. By default, episode.png in the run directory.
         show: The quantities to draw, such as "action" or "observation.tank*". By default, the first
             few observations, actions and numbers in ``info``, and the reward. Names with commas between them,
             such as "observation.level,observation.target", share a panel.
@@ -294,7 +300,7 @@ def plot_episode(
         The path of the image.
 
     Raises:
-        ConfigError: ``show`` matches nothing, the controller fails, or ``out`` is neither .png nor .svg.
+        ConfigError: ``show`` matches nothing, the controller fails, or ``out`` is not .png, .svg or .pdf.
         RunDirectoryError: The run has no checkpoint or needs ``trust``, or ``out`` can't be written.
 
     Example:

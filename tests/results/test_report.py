@@ -23,7 +23,7 @@ from zpala.results.report import evaluate_paths
 from zpala.results.stored_evaluations import Request
 from zpala.runs.checkpoints import CheckpointFolder, load_checkpoint
 from zpala.runs.directory import NodeDirectory
-from zpala.runs.study import StudyRun, write_study
+from zpala.runs.study import StudyRecord, StudyRun, write_record
 
 SHORT = Request(EvaluationOptions(2))
 
@@ -47,7 +47,7 @@ def study(folder, variants=("baseline",), envs=("CartPole-v1",), seeds=(1, 2), a
         for seed in seeds
     ]
     folder.mkdir(exist_ok=True)
-    write_study(folder, runs)
+    write_record(folder, StudyRecord(runs=runs))
     for run in runs:
         if run.seed not in absent:
             saved(folder / run.directory, run.seed, run.env)
@@ -157,6 +157,16 @@ def test_an_evaluation_is_stored_until_its_model_or_options_change(tmp_path, pla
     for file in folder.glob("*/*/seed-1/evaluations/*"):
         file.write_text('{"scores": [')
     assert plays() == ["seed-1"]
+
+
+def test_an_edited_environment_plays_again(tmp_path, played):
+    source = tmp_path / "edited_plant.py"
+    text = "import gymnasium as g\ndef make():\n    return g.wrappers.TransformReward(g.make('CartPole-v1'), {})\n"
+    source.write_text(text.format("abs"))
+    saved(tmp_path / "study/seed-1", 1, f"{source}:make")
+    assert zpala.evaluate(tmp_path / "study", episodes=1).scores[-1].mean > 0
+    source.write_text(text.format("lambda reward: -reward"))
+    assert zpala.evaluate(tmp_path / "study", episodes=1).scores[-1].mean < 0
 
 
 def test_a_folder_that_cannot_be_written_still_gets_its_report(tmp_path, played):

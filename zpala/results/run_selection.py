@@ -40,6 +40,8 @@ def select_runs(paths: Sequence[Path], *, unfinished: bool) -> tuple[list[Select
 
     A study's unfinished runs count only with ``unfinished``, or while none of its runs has finished.
     """
+    if not paths:
+        raise RunDirectoryError("the list of runs is empty. Name a study or at least one run.")
     paths = list({path.resolve(): path for path in paths}.values())  # runs/latest is a second name of a folder.
     selected = []
     left_out = []
