@@ -42,7 +42,7 @@ HELP_ALL = "--help-all"
 class ShortHelpCommand(ErrorReportingCommand):
     """A command with so many options that its help describes the common ones, and only names the others."""
 
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+    def parse_args(self, ctx: Any, args: list[str]) -> Any:
         ctx.meta[HELP_ALL] = HELP_ALL in args
         return super().parse_args(ctx, ["--help"] if HELP_ALL in args else args)
 
