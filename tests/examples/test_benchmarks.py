@@ -1,14 +1,19 @@
 """Runs the benchmarks for a short time, without checking speeds."""
 
 import re
+import tomllib
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from tests.benchmarks import allreduce, atari_games, pages, papers, same_run, scaling
-from tests.benchmarks.results import RESULTS, Result, append_result
+from tests.benchmarks import allreduce, atari_games, pages, papers, record, same_run, scaling
+from tests.benchmarks.results import RESULTS, ROOT, Result, append_result, read_results
+from tests.end_to_end.processes import stdout_of
 from tests.waiting import LIMIT_S
+
+STUDIES = ROOT / "tests/benchmarks/studies"
+STUDY_RUNS = {"gala-breakout": 4, "gala-games": 10, "many-games": 4, "mujoco": 6, "random-games": 6}
 
 
 @pytest.mark.slow
@@ -105,6 +110,32 @@ def test_no_run_starts_from_a_timing_beside_another_load(tmp_path: Path) -> None
     append_result(data, {"kind": "timing", "name": arm.name, "env_steps_per_s": 10.0, "cpu_share": 0.2})
     with pytest.raises(SystemExit, match="Pong-4 was timed beside another load"):
         scaling.measure([arm], [1], data, tmp_path / "runs", episodes=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", STUDY_RUNS)
+def test_a_study_plans_its_runs(name: str, tmp_path: Path) -> None:
+    # The tests don't need MuJoCo, so other tasks with continuous actions stand in for its robots.
+    envs = ["--envs", "Pendulum-v1,MountainCarContinuous-v0"] if name == "mujoco" else []
+    shown = stdout_of("launch", STUDIES / f"{name}.toml", *envs, "--dry-run", cwd=tmp_path)
+    assert f"a study of {STUDY_RUNS[name]} run(s)" in shown
+
+
+def test_the_studies_are_those_of_the_tables() -> None:
+    assert {file.stem for file in STUDIES.glob("*.toml")} == STUDY_RUNS.keys()
+    envs = tomllib.loads((STUDIES / "random-games.toml").read_text())["study"]["envs"]
+    assert envs == [f"ALE/{game}-v5" for game in atari_games.FURTHER.games]
+
+
+@pytest.mark.slow
+def test_a_finished_study_is_recorded(tmp_path: Path) -> None:
+    short = ("--total-env-steps", 160, "-n", 1, "--num-envs", 2, "--set", "environment.max_episode_steps=5")
+    stdout_of("launch", "--envs", "ALE/Pong-v5", "--seeds", 7, *short, cwd=tmp_path)
+    record.main([str(tmp_path / "runs/study"), str(tmp_path / "data.jsonl"), "--episodes", "2"])
+    (run,) = read_results(tmp_path / "data.jsonl")
+    assert (run["variant"], run["game"], run["seed"], run["budget"], run["env_steps"]) == ("pala", "Pong", 7, 160, 160)
+    assert run["sampled"] == run["greedy"] == [0, 0]
+    assert "| `pala` | Pong | 160 | 0.0 | 0.0 ± 0.0 |" in papers.one_node_table([run])
 
 
 def test_the_tables_of_the_results_are_those_of_their_data() -> None:

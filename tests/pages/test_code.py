@@ -12,7 +12,7 @@ import pytest
 
 from tests.end_to_end.processes import Processes, log_of
 from tests.environments.pools import started
-from tests.pages.markdown import MANUAL, block_commands, blocks
+from tests.pages.markdown import MANUAL, PAGES, block_commands, blocks
 
 FILE_NAME = re.compile(r"# (\w+\.(?:py|toml))\n")
 CODE = [block for page in MANUAL.values() for language in ("python", "toml") for block in blocks(page, language)]
@@ -97,6 +97,19 @@ def test_the_controller_of_the_guide_reaches_its_target(tmp_path: Path) -> None:
 def test_a_start_page(processes: Processes, name: str) -> None:
     processes.hosts(1)
     run_page(processes, f"start/{name}.md")
+
+
+@pytest.mark.slow
+def test_the_readme_needs_no_checkout(processes: Processes, tmp_path: Path) -> None:
+    """The study is only planned, and several machines are left to the next test."""
+    for block in blocks(PAGES["README.md"], "python"):
+        if match := FILE_NAME.match(block):
+            (tmp_path / match[1]).write_text(block)
+    lines = [line for line in block_commands(PAGES["README.md"]) if line.startswith("zpala") and "--peers" not in line]
+    train, evaluate, plot, ten_minutes, study, _, own_environment = lines
+    # Two games end within 1,000 env_steps, so that there is a curve to draw.
+    for line in (f"{train} -n 1 --num-envs 2", evaluate, plot, ten_minutes, f"{study} --dry-run", own_environment):
+        run(processes, line)
 
 
 @pytest.mark.slow
