@@ -258,7 +258,7 @@ def test_train_has_the_options_of_launch() -> None:
     command: Any = get_command(app)
     options = {parameter.name for parameter in command.commands["launch"].params}
     keywords = inspect.signature(zpala.train).parameters.keys() | zpala.TrainOptions.__annotations__.keys()
-    assert keywords - {"options", "settings"} == options - {"verbose", "dry_run", "seeds", "assignments"}
+    assert keywords - {"options", "settings"} == options - {"verbose", "dry_run", "assignments"}
 
 
 @pytest.mark.parametrize("algorithm", ["a2c", "ppo", "nstep_q", "dqn", "sac"])
@@ -286,7 +286,7 @@ def test_a_policy_restores_the_wrappers_of_its_environment(tmp_path: Path) -> No
     config = load_config(None, {"network.hidden_sizes": [8], "environment.wrappers": ["NormalizeObservation"]})
     wrapper_states = {"NormalizeObservation.obs_rms": [{"mean": 3.0, "var": 0.25, "count": 100.0}]}
     save(tmp_path / "run", "n0", config, parameters_of(config, 0), wrapper_states)
-    with pytest.warns(UserWarning, match=r"had learned NormalizeObservation.obs_rms. Call policy.restore\(env\)"):
+    with pytest.warns(UserWarning, match=r"had learned NormalizeObservation.obs_rms.* policy.restore\(env\)"):
         zpala.load_policy(tmp_path / "run")(np.zeros(4, np.float32))
     policy, env = zpala.load_policy(tmp_path / "run"), NormalizeObservation(gymnasium.make("CartPole-v1"))
     policy.restore(env)

@@ -182,7 +182,7 @@ class ScoreTable:
             statistics.append([self._heading(name), *padding, *(cells.get(variant, "") for variant in variants)])
         if has_human_column:
             return ["game", "return", HUMAN], games, statistics
-        return ["game", *variants], games, statistics
+        return ["game", *(variants if len(variants) > 1 else ["return"])], games, statistics
 
     def _heading(self, statistic: str) -> str:
         if statistic == IMPROVEMENT:
