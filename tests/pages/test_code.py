@@ -71,6 +71,7 @@ def test_no_code_is_left_out() -> None:
         "network.py",
         "mine.py",
         "idea.py",
+        "compare.py",
         "plateau.py",
         "curriculum.py",
         "my_ring.py",
