@@ -260,10 +260,11 @@ def test_small_networks_for_vectors_stay_on_the_cpu(task: str, settings: dict[st
 @pytest.mark.parametrize(
     ("cores", "gpus", "settings", "expected"),
     [
-        (16, 1, {}, "1 node, 128 games, 4 groups"),
-        (8, 1, {}, "1 node, 64 games, 2 groups"),
+        (16, 1, {}, "1 node, 64 games, 2 groups"),
+        (4, 1, {}, "1 node, 32 games, 2 groups"),
+        (16, 1, {"environment.num_envs": 128}, "1 node, 128 games, 4 groups"),
         (2, 1, {}, "1 node, 16 games, 2 groups"),
-        (64, 2, {}, "2 node, 128 games, 4 groups"),
+        (64, 2, {}, "2 node, 64 games, 2 groups"),
         (16, 1, {"environment.num_envs": 48}, "1 node, 48 games, 2 groups"),
         (16, 1, {"environment.num_envs": 16}, "1 node, 16 games, 2 groups"),
         (16, 1, {"run.deterministic": True}, "1 node, 16 games, 2 groups"),

@@ -10,10 +10,10 @@ MACHINES = [Machine(cores, gpus, 4 * cores * GB) for cores, gpus in [(2, 0), (16
 MACHINES += [Machine(cores, gpus, 4 * cores * GB) for cores, gpus in [(16, 1), (64, 1), (64, 4)]]
 # For a task and a number of runs: the runs at a time, their nodes, and each node's cores, on each of the ``MACHINES``.
 PLANS = {
-    ("breakout", 2): "2 1 1 | 2 8 1 | 2 16 2 | 1 1 16 | 2 1 32 | 2 2 16",
-    ("breakout", 4): "2 1 1 | 4 4 1 | 4 16 1 | 1 1 16 | 4 1 16 | 4 1 16",
-    ("breakout", 18): "2 1 1 | 16 1 1 | 18 3 1 | 1 1 16 | 4 1 16 | 4 1 16",
-    ("breakout", 100): "2 1 1 | 16 1 1 | 64 1 1 | 1 1 16 | 4 1 16 | 4 1 16",
+    ("breakout", 2): "2 1 1 | 2 8 1 | 2 16 2 | 2 1 8 | 2 1 32 | 2 2 16",
+    ("breakout", 4): "2 1 1 | 4 4 1 | 4 16 1 | 2 1 8 | 4 1 16 | 4 1 16",
+    ("breakout", 18): "2 1 1 | 16 1 1 | 18 3 1 | 2 1 8 | 4 1 16 | 8 1 8",
+    ("breakout", 100): "2 1 1 | 16 1 1 | 64 1 1 | 2 1 8 | 4 1 16 | 8 1 8",
     ("ppo, cartpole", 18): "2 1 1 | 16 1 1 | 18 1 3 | 4 1 4 | 4 1 16 | 16 1 4",
     ("ppo, unshared", 18): "1 1 2 | 1 1 16 | 4 1 16 | 1 1 16 | 4 1 16 | 4 1 16",
 }

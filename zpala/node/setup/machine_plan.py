@@ -27,7 +27,7 @@ NODES_MAX = 16  # On Atari, more nodes save little time.
 # PPO learns some tasks worse with more than 64 simulators.
 FEW_NODES = 4
 NODES_PER_GPU = 4  # for nodes that can keep only a few cores busy
-GAMES_MAX = 128  # More games make the policy lag further, and their GPU would limit the node anyway.
+GAMES_MAX = 64  # More games make the policy lag further and start later, while Python limits the node's speed anyway.
 GROUP_GAMES = 32  # Each step of a group costs the node's only Python thread the same time, so groups are large.
 GAME_BYTES = 3_300_000
 CUDA_BYTES = 2_000_000_000  # the main memory that CUDA's libraries take in each node
