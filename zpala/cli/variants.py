@@ -8,6 +8,7 @@ import typer
 
 from zpala.cli.generated_options import with_settings
 from zpala.config.study import BASELINE
+from zpala.config.validation import hint_for_option
 from zpala.errors import ConfigError
 
 
@@ -28,6 +29,9 @@ def parse_variants(texts: Sequence[str]) -> dict[str, dict[str, object]]:
             variants[name] = _parse_options(shlex.split(options))
         except (ValueError, typer.TyperException) as error:
             reason = error.format_message() if isinstance(error, typer.TyperException) else str(error)
+            unknown = getattr(error, "option_name", "")
+            if hint := hint_for_option(unknown.removeprefix("--").replace("-", "_")):
+                reason = f"no such option: {unknown}. {hint}"
             raise ConfigError(
                 f"--variant {name}: {reason.rstrip('.')}. "
                 "Write the options of settings, such as --variant NAME='--preset pala --set algorithm.gamma=0.9 -n 2'."

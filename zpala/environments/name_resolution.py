@@ -200,7 +200,8 @@ def _register_plugin(env_id: str) -> None:
 def _unknown_name_message(env_id: str) -> str:
     names = {name.lower(): name for name in [*gymnasium.registry, *roms.get_all_rom_ids()]}
     matches = difflib.get_close_matches(env_id.lower(), names, n=4, cutoff=0.6)
-    close = [names[name] for name in matches]
+    atari_id = f"ale/{env_id.lower()}-v5"
+    close = [names[name] for name in dict.fromkeys([atari_id, *matches]) if name in names]
     hint = f"Did you mean {', '.join(close)}?" if close else "No registered name is close to it."
     return (
         f"environment.id: unknown environment {env_id!r}. "

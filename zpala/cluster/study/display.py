@@ -33,7 +33,7 @@ LINE_INTERVAL_S = 30.0  # Without a terminal, a line is printed this often.
 TABLE_INTERVAL_S = 300.0  # and the table of the runs that train
 READ_INTERVAL_S = 10.0  # The files of the runs that wait in Slurm or train there are read this often.
 SUBMITTED = "submitted"  # the state of a run on Slurm while the launcher watches another one
-ENDED = (DisplayState.FINISHED, DisplayState.STOPPED, DisplayState.FAILED)
+_ENDED = (DisplayState.FINISHED, DisplayState.STOPPED, DisplayState.FAILED)
 
 
 @dataclass(slots=True, eq=False)
@@ -57,7 +57,7 @@ class PlannedRun:
 
     @property
     def is_active(self) -> bool:
-        return self.state not in (DisplayState.NOT_STARTED, *ENDED)
+        return self.state not in (DisplayState.NOT_STARTED, *_ENDED)
 
     def read_progress(self) -> None:
         if self.directory is not None:
@@ -145,7 +145,10 @@ class StudyDisplay:
         return "  ".join(parts)
 
     def _fraction(self) -> float:
-        return fmean(1.0 if run.state in ENDED else run.progress.fraction for run in self._runs)
+        return fmean(
+            1.0 if run.state in (DisplayState.FINISHED, DisplayState.FAILED) else run.progress.fraction
+            for run in self._runs
+        )
 
     def _count_states(self) -> str:
         counts = Counter(run.state for run in self._runs)
