@@ -265,4 +265,6 @@ def _repeated_command(*, has_secret: bool) -> str:
 
     if has_secret:
         return "repeat your command, without --no-resume"
-    return f"{zpala_executable()} {shlex.join(word for word in sys.argv[1:] if word != '--no-resume')}"
+    return (
+        f"{zpala_executable()} {shlex.join(word for word in sys.argv[1:] if word not in ('--no-resume', '--detach'))}"
+    )
