@@ -16,11 +16,12 @@ from pathlib import Path
 import zpala
 from tests.benchmarks.nodes import learning_curve
 from tests.benchmarks.results import Result, append_result
+from zpala.config.study import BASELINE
 from zpala.node.setup.run_choice import has_finished
 from zpala.runs.directory import node_directories
 from zpala.runs.manifest import manifest_of_run
 from zpala.runs.metrics_log import read_rows
-from zpala.runs.study import BASELINE, read_study
+from zpala.runs.study import read_study
 
 CURVE_POINTS = 200
 

@@ -13,6 +13,7 @@ from zpala.errors import ExitCode
 from zpala.runs.checkpoints import newest_state
 from zpala.runs.log_tailing import last_row
 from zpala.runs.study import read_study
+from zpala.system.cgroups import available_cores
 
 pytestmark = pytest.mark.slow
 
@@ -56,6 +57,14 @@ def test_a_stopped_study_saves_its_runs_and_starts_no_more(processes, tmp_path, 
     assert all(map(newest_state, nodes))
     assert not (tmp_path / "study/seed-3").exists()
     assert re.search(rf"continue: .*zpala {re.escape(shlex.join(command))}$", launcher.text, re.MULTILINE)
+
+
+def test_runs_side_by_side_divide_the_cores(processes, tmp_path):
+    options = ("--env", "ALE/Pong-v5", "--num-envs", 2, "--total-env-steps", 20, "--seeds", "1-2", "--parallel", 2)
+    launcher = processes("launch", *options, "-n", 1, "--run-dir", "study")
+    assert launcher.end() == 0, launcher.text
+    threads = 1 if available_cores() < 4 else 2  # Two games need no more.
+    assert [f" {threads} thread(s)" in log_of(node) for node in tmp_path.glob("study/*/nodes/n0")] == [True, True]
 
 
 def test_python_trains_a_study_of_its_own_classes(monkeypatch, tmp_path):
