@@ -13,8 +13,11 @@ from zpala.config import task_preset
 from zpala.config.precedence import load_config
 from zpala.config.task_preset import is_preset_open, preset_for, with_task_preset
 from zpala.config.toml_files import toml_source
+from zpala.environments.settings import SimulatorProfile
 from zpala.environments.spaces.storage_format import spec_of
+from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.node.setup.build import check_parts
+from zpala.node.setup.machine_plan import Learning, Machine, Workload, plan_machine
 from zpala.node.setup.run_choice import Invocation, choose_run
 from zpala.node.start import settings_of_node
 from zpala.runs.directory import LaunchInfo, LaunchMethod, ResumeMode
@@ -90,7 +93,7 @@ def test_a_chosen_preset_leaves_the_task_and_the_budget_alone(preset, monkeypatc
     config = chosen(CONTROL.with_controller(), given)
     expected = load_config(None, TASK | given | {"preset": preset, "environment.wrappers": []}).values()
     if preset == "ppo-mujoco":
-        expected["algorithm.scale_rewards"] = True
+        expected |= {"algorithm.scale_rewards": True, "algorithm.num_steps": 128}
     assert config.values() == expected
     unbounded = spec_of("task", VECTOR, spaces.Box(-np.inf, np.inf, (1,)))
     assert chosen(unbounded, {}).preset == (None if preset.startswith("sac") else preset)
@@ -103,7 +106,25 @@ def test_the_nodes_of_a_launcher_read_its_choice_and_make_none(spec, is_stored):
     assert config.run.total_env_steps == 1_000_000
     of_node = load_config(toml_source(config.to_toml(), "config.toml"), {}, is_stored=is_stored)
     assert of_node.values() == config.values()
+    assert of_node.has_given_num_envs == config.has_given_num_envs
     assert not is_preset_open(of_node)
+
+
+@pytest.mark.parametrize("cores", [2, 32])
+def test_a_slow_simulator_gets_the_same_plan_as_with_the_plain_algorithm(cores):
+    def plan(config):
+        workload = Workload(config, CONTROL, 16, SimulatorProfile(step_s=0.05, computes=True))
+        return plan_machine(Machine(cores, 0, 2**40), workload, Learning(SharedBatch, 1e-4))
+
+    assert plan(chosen(CONTROL, {})) == plan(chosen(CONTROL, {"algorithm.name": "ppo"}))
+    assert plan(chosen(CONTROL, {"environment.num_envs": 5})).node.environments == 5
+    stored = toml_source(chosen(CONTROL, {}).to_toml(), "config.toml")
+    assert plan(load_config(stored, {"environment.num_envs": 5}, is_stored=True)).node.environments == 5
+
+
+def test_an_environment_of_gymnasium_keeps_the_environments_of_the_preset():
+    named = load_config(None, {"preset": task_preset.CONTINUOUS_PRESET})
+    assert chosen(CONTROL, {"environment.id": "Pendulum-v1"}).environment.num_envs == named.environment.num_envs
 
 
 @pytest.mark.parametrize("env", ["Task-v0", "ALE/Pong-v5"])

@@ -19,6 +19,7 @@ from zpala.config.sections import Config, fields
 from zpala.config.settings_source import SettingsSource
 from zpala.config.toml_files import file_source, preset_source
 from zpala.config.validation import check_source, explain_invalid_value
+from zpala.environments.settings import EnvironmentConfig
 from zpala.errors import ConfigError
 from zpala.system.user_code.file_importer import absolute_file, file_label
 from zpala.system.user_code.references import CodeReference
@@ -66,6 +67,8 @@ def load_config(
     given = ChainMap(*(dict(source.values) for source in sources))
     if given.get("run.time") is not None and "run.total_env_steps" not in given:
         sources.append(SettingsSource("the default with a budget in time", {"run.total_env_steps": None}, {}))
+    if given.get("node.fit_envs") and "environment.num_envs" in overrides:
+        sources.insert(1, SettingsSource("--num-envs", {"node.fit_envs": False}, {}))
     if _is_plain_atari(sources):
         task_preset = IMAGE_PRESET
     is_chosen_by_task = task_preset is not None and not any("preset" in source.values for source in sources)
@@ -187,20 +190,34 @@ def _adapt_task_preset(sources: Sequence[SettingsSource], name: str, algorithm: 
     Its budget suits only the task that it was written for. Its wrapper, NormalizeReward, can't wrap every kind of
     environment, so the algorithm scales the rewards instead. The defaults that a subclass of A2C has changed stay.
     """
-    from zpala.environments.name_resolution import is_atari_or_variant
+    from zpala.environments.name_resolution import is_atari_or_variant, is_in_gymnasium
     from zpala.rl.algorithms.a2c import A2CSettings
 
     values = dict(sources[-1].values)
     if values.pop("environment.wrappers", None):
         values["algorithm.scale_rewards"] = True
     chosen = ChainMap(*(dict(source.values) for source in sources))
-    if not is_atari_or_variant(str(chosen["environment.id"])):
+    env_id = str(chosen["environment.id"])
+    if not is_atari_or_variant(env_id):
         values.pop("run.total_env_steps", None)
+        if not is_in_gymnasium(env_id) and "capacity" not in algorithm.Settings.model_fields:
+            values |= _with_default_environments(values)
+            values["node.fit_envs"] = not any("environment.num_envs" in source.values for source in sources[:-1])
     if extends_a2c(name):
         inherited = field_defaults(A2CSettings)
         changed = [key for key, value in field_defaults(algorithm.Settings).items() if value != inherited.get(key)]
         values = {key: value for key, value in values.items() if key not in (*changed, *algorithm.DEFAULTS)}
     return replace(sources[-1], values=values)
+
+
+def _with_default_environments(preset: Mapping[str, Any]) -> dict[str, object]:
+    """Returns the settings that divide the batch of ``preset`` among the default number of environments.
+
+    The preset's own number suits fast environments. A slow simulator would leave most cores idle with so few.
+    """
+    num_envs = EnvironmentConfig().num_envs
+    batch = preset["algorithm.num_steps"] * preset["environment.num_envs"]
+    return {"environment.num_envs": num_envs, "algorithm.num_steps": batch // num_envs}
 
 
 def _choose_algorithm(sources: Sequence[SettingsSource]) -> tuple[str, type[Algorithm]]:

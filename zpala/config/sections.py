@@ -292,6 +292,11 @@ class NodeConfig(Section):
         "when all processes together use 90 % of the memory of the machine or its control group, "
         "or all but 2 GB.",
     )
+    fit_envs: bool = Field(
+        False,
+        description="Let the plan fit computing simulators to the cores, as it does if nothing sets "
+        "environment.num_envs. A preset that the task chooses sets this, and --num-envs clears it.",
+    )
     key: UserPath = Field(
         None,
         description="File with the token; by default the variable ZPALA_TOKEN has it, or else ~/.config/zpala/token. "
@@ -395,7 +400,11 @@ class Config(Section):
 
     @property
     def has_given_num_envs(self) -> bool:
-        """Whether ``environment.num_envs`` is a choice, such as the user's or a preset's, instead of the default."""
+        """Whether ``environment.num_envs`` is a choice, such as the user's or a named preset's, which the plan keeps."""
+        return self._has_set_num_envs and not self.node.fit_envs
+
+    @property
+    def _has_set_num_envs(self) -> bool:
         return self.preset is not None or "num_envs" in self.environment.model_fields_set
 
     def values(self) -> dict[str, object]:
@@ -439,7 +448,7 @@ class Config(Section):
                 for field, value in values.items()
                 if value is not None or field in section.model_fields_set
             }
-            if name == "environment" and not self.has_given_num_envs:
+            if name == "environment" and not self._has_set_num_envs:
                 table.pop("num_envs", None)
             if table:
                 tables[name] = table

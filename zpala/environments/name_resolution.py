@@ -102,6 +102,12 @@ def is_atari_or_variant(env_id: str) -> bool:
     return is_atari(env_id) or atari_registration(env_id) is not None
 
 
+def is_in_gymnasium(env_id: str) -> bool:
+    """Returns whether ``env_id`` is the id of one of Gymnasium's own environments. It imports nothing."""
+    registered = gymnasium.registry.get(env_id)
+    return registered is not None and str(registered.entry_point).startswith("gymnasium.")
+
+
 def atari_registration(env_id: str) -> EnvSpec | None:
     """Returns the registration of an Atari id, which the user's program may have made. A ROM's name has none."""
     registered = gymnasium.registry.get(env_id.removeprefix("ale_py:"))
