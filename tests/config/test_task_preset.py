@@ -8,6 +8,7 @@ import pytest
 from gymnasium import spaces
 
 from tests.node.test_run_choice import start_run
+from tests.results.test_evaluate import parameters_of, save
 from zpala.cluster.launch import settings_of_launch
 from zpala.config import task_preset
 from zpala.config.precedence import load_config
@@ -168,3 +169,21 @@ def test_a_late_node_of_a_slurm_job_finds_the_run_of_the_first(monkeypatch):
     start_run(replace(launch_of(with_task_preset(first, "pala"), PIXELS), node="n0"))
     late = settings_of_node(None, TASK, Path("slurm:"), ResumeMode.UNFINISHED)
     assert (late.preset, late.run.directory) == ("pala", first.run.directory)
+
+
+@pytest.mark.parametrize("spec", [PIXELS, CONTROL])
+def test_another_learning_rate_keeps_the_preset_of_a_run_that_resumes(spec):
+    first = chosen(spec, {"run.directory": "named"})
+    start_run(launch_of(first, spec))
+    config = repeated(spec, {"run.directory": "named", "algorithm.lr": 0.1})
+    assert config.values() == first.values() | {"algorithm.lr": 0.1}
+
+
+@pytest.mark.parametrize("given", [{"network.freeze": "trunk"}, {"algorithm.lr": 0.1, "run.init_state": True}])
+def test_fine_tuning_keeps_the_preset_of_the_earlier_run(given):
+    pendulum = {"environment.id": "Pendulum-v1"}
+    first = chosen(CONTROL, pendulum)
+    save(Path("old"), "n0", first, parameters_of(first, 0))
+    given = pendulum | given | {"run.init_from": "old"}
+    assert repeated(CONTROL, given).preset == first.preset
+    assert repeated(CONTROL, given | {"algorithm.name": "a2c", "run.init_state": False}).preset is None

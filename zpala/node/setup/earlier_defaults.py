@@ -45,6 +45,11 @@ class Command:
         names = [*self.overrides, *(file.values if file else ())]
         return {table_of(name) or name for name in names}
 
+    @property
+    def only_tunes(self) -> bool:
+        """Whether the command names no preset, algorithm or network, although it may change their settings."""
+        return not self.given_names() & {"preset", "algorithm.name", "network.name"}
+
 
 def with_earlier_defaults(config: Config, command: Command, rendezvous: Path | None = None) -> Config:
     """Returns the settings ``config`` of ``command``, with the defaults of the run that it continues, if any.
@@ -62,7 +67,7 @@ def with_earlier_defaults(config: Config, command: Command, rendezvous: Path | N
             directory = {} if is_named or command.seeds else {"run.directory": str(run)}
             return _keeping(begun, command, run, kept, directory)
     source = config.run.init_from
-    if source is not None and (config.run.init_state or _leaves_preset(config, command)):
+    if source is not None and (config.run.init_state or _leaves_preset(config, command) or command.only_tunes):
         with suppress(Error):  # The node reports it.
             manifest = manifest_of(*load_agents([source])[0])
             config = _with_preset_of(manifest, config, command)  # The weights need the network of their run.
@@ -79,10 +84,15 @@ def _leaves_preset(config: Config, command: Command) -> bool:
 
 
 def _with_preset_of(run: Manifest, config: Config, command: Command) -> Config:
-    """Returns the settings of ``command`` with the preset that the task of ``run`` chose, or with none as that run."""
+    """Returns the settings of ``command`` with the preset that the task of ``run`` chose, or with none as that run.
+
+    An option such as ``--lr`` declines the preset of a new run. Here it doesn't, because the weights need their network.
+    """
     preset = run.settings.get("preset")
     is_chosen_by_task = preset == run.task_preset and preset in preset_names()
     if _leaves_preset(config, command) and (preset is None or is_chosen_by_task):
+        return _reloaded(command, preset, {})
+    if is_chosen_by_task and command.only_tunes:
         return _reloaded(command, preset, {})
     return config
 
