@@ -157,10 +157,10 @@ def test_a_run_keeps_its_preset_if_the_task_would_choose_another_now(monkeypatch
     assert repeated(CONTROL, {"run.total_env_steps": 5000}).preset == "sac-simulator"
 
 
-@pytest.mark.parametrize("given", [{"algorithm.name": "a2c"}, {"preset": "gala"}])
-def test_the_run_of_another_command_lends_no_preset(given):
+@pytest.mark.parametrize("given", [{"algorithm.name": "a2c"}, {"preset": "gala"}, {"preset": "pala"}])
+def test_the_run_of_another_command_lends_no_settings(given):
     start_run(launch_of(chosen(PIXELS, given), PIXELS))
-    assert repeated(PIXELS, {}).preset == "pala"
+    assert repeated(PIXELS, {}).values() == chosen(PIXELS, {}).values()
 
 
 def test_a_late_node_of_a_slurm_job_finds_the_run_of_the_first(monkeypatch):

@@ -25,6 +25,9 @@ from zpala.runs.manifest import Manifest, affects_learning, make_manifest, manif
 from zpala.runs.migrations import upgraded_settings
 from zpala.runs.trained_models import load_agents, manifest_of
 
+# A preset gives these settings only if the user names it.
+_OF_NAMED_PRESETS = {"run.total_env_steps", "environment.wrappers"}
+
 _log = logging.getLogger(__name__)
 
 
@@ -62,6 +65,8 @@ def with_earlier_defaults(config: Config, command: Command, rendezvous: Path | N
             continue  # Its command has named or declined a preset.
         begun = _with_preset_of(manifest, config, command)
         kept = _changed_defaults(begun, command, manifest)
+        if not is_named and is_preset_open(config) and begun.preset and kept.keys() & _OF_NAMED_PRESETS:
+            continue  # Its command has named the preset that the task would choose.
         if is_named or _is_same_run(begun, kept, manifest):
             # Otherwise a command that can't continue the run after all would start a new one with its defaults.
             directory = {} if is_named or command.seeds else {"run.directory": str(run)}
