@@ -19,7 +19,7 @@ from zpala.environments.spaces.storage_format import spec_of
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.node.setup.build import check_parts
 from zpala.node.setup.machine_plan import Learning, Machine, Workload, plan_machine
-from zpala.node.setup.run_choice import Invocation, choose_run
+from zpala.node.setup.run_choice import Invocation, choose_run, resumed_launch
 from zpala.node.start import settings_of_node
 from zpala.runs.directory import LaunchInfo, LaunchMethod, ResumeMode
 from zpala.runs.manifest import make_manifest
@@ -187,3 +187,9 @@ def test_fine_tuning_keeps_the_preset_of_the_earlier_run(given):
     given = pendulum | given | {"run.init_from": "old"}
     assert repeated(CONTROL, given).preset == first.preset
     assert repeated(CONTROL, given | {"algorithm.name": "a2c", "run.init_state": False}).preset is None
+
+
+@pytest.mark.parametrize(("given", "env_steps"), [({}, None), ({"run.total_env_steps": 5000}, 5000)])
+def test_a_time_replaces_the_default_budget_of_a_run_with_a_chosen_preset(given, env_steps):
+    run = start_run(launch_of(chosen(PIXELS, given), PIXELS))
+    assert resumed_launch(run, {"run.time": "1h"}, trust=True)[0].run.budget == (env_steps, 3600)

@@ -21,8 +21,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from zpala.config.sections import Config
+from zpala.config.sections import Config, RunConfig
 from zpala.config.toml_files import file_source
+from zpala.environments.name_resolution import is_atari
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import HostList, parse_hosts
 from zpala.runs.absent_nodes import has_seen_end
@@ -193,7 +194,14 @@ def _has_default_budget(run: Path) -> bool:
     """Returns whether the budget of ``run`` is only the default or its preset's, which a given time replaces."""
     check_run_format(run)
     manifest = manifest_of_run(run)
-    return manifest is not None and not {"run.total_env_steps", "run.time"} & set(manifest.chosen)
+    if manifest is None or "run.time" in manifest.chosen:
+        return False
+    if "run.total_env_steps" not in manifest.chosen:
+        return True
+    # Outside Atari, a preset that the task has chosen keeps the plain default, which differs from the preset's budget.
+    settings = manifest.settings
+    has_task_preset = settings.get("preset") == manifest.task_preset and not is_atari(settings["environment.id"])
+    return has_task_preset and settings["run.total_env_steps"] == RunConfig().total_env_steps
 
 
 def starts_anew(run: Path, node: str, resume: ResumeMode) -> bool:
