@@ -29,7 +29,11 @@ def test_a_schedule_that_is_none_is_rejected(schedule: str) -> None:
         ("max_staleness", "unknown field 'max_staleness'. Did you mean gossip.max_staleness?"),
         ("gosip.dead", "unknown field 'gosip.dead'. Did you mean gossip?"),
         ("gossip", "gossip is a section, not a field. Write [gossip] and its fields below it."),
-        ("algorithm.epochs", "unknown field 'epochs' in [algorithm] of a2c. It is a setting of ppo."),
+        (
+            "algorithm.epochs",
+            "unknown field 'epochs' in [algorithm] of a2c. It is a setting of ppo. "
+            "Name the algorithm with --algorithm, or a preset for it with --preset.",
+        ),
         ("algorithm.gama", "unknown field 'gama' in [algorithm] of a2c. Did you mean gamma?"),
         (
             "algorithm.num_envs",

@@ -55,7 +55,8 @@ def _explain_unknown(key: str, settings: Collection[str], algorithm_name: str) -
     if name in COUNTERPARTS:
         return f"{problem} {translation(name, settings)}"
     if owners := [label for label, other in _algorithms().items() if name in other.model_fields]:
-        return f"{problem} It is a setting of {', '.join(owners)}."
+        advice = "Name the algorithm with --algorithm, or a preset for it with --preset."
+        return f"{problem} It is a setting of {', '.join(owners)}. {advice}"
     return f"{problem} {similar}"
 
 
