@@ -400,7 +400,7 @@ class Config(Section):
 
     @property
     def has_given_num_envs(self) -> bool:
-        """Whether ``environment.num_envs`` is a choice, such as the user's or a named preset's, which the plan keeps."""
+        """Whether ``environment.num_envs`` is a choice, such as the user's or a named preset's."""
         return self._has_set_num_envs and not self.node.fit_envs
 
     @property

@@ -91,7 +91,7 @@ def _leaves_preset(config: Config, command: Command) -> bool:
 def _with_preset_of(run: Manifest, config: Config, command: Command) -> Config:
     """Returns the settings of ``command`` with the preset that the task of ``run`` chose, or with none as that run.
 
-    An option such as ``--lr`` declines the preset of a new run. Here it doesn't, because the weights need their network.
+    An option such as ``--lr`` declines the preset of a new run. Here it doesn't, as the weights need their network.
     """
     preset = run.settings.get("preset")
     is_chosen_by_task = preset == run.task_preset and preset in preset_names()
