@@ -114,11 +114,16 @@ class _Checker:
         # Otherwise a variant with another learning rate would lose the preset that its baseline gets.
         if (tuned := _tuned_settings(variant)) and (preset := self._preset_without(tuned, overrides, nodes)):
             config = load_config(study.run_file, overrides, task_preset=preset)
-        if folder is not None:  # All seeds take the defaults and the measurements with which the group began.
-            directory = folder.earlier_run(variant.name, config.environment.id) or directory
+        resume = self._resume
+        if folder is not None:
+            # All seeds take the defaults and the measurements with which the group began.
+            if earlier := folder.earlier_run(variant.name, config.environment.id):
+                directory = earlier
+            else:
+                resume = False  # A new default in the user's code may be the fix for a failed run.
         config = config.with_run(directory=directory)
         seeds = () if folder else study.seeds
-        config = settings_of_launch(config, study.run_file, overrides, nodes, resume=self._resume, seeds=seeds)
+        config = settings_of_launch(config, study.run_file, overrides, nodes, resume=resume, seeds=seeds)
         config = config.with_run(seed=seed, directory=directory)
         return Launcher(config, nodes, self._resume, self._verbose, study=self._findings)
 
