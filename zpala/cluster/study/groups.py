@@ -112,7 +112,9 @@ class _Checker:
         earlier_nodes = folder.earlier_nodes() if folder else None
         nodes = choose_nodes(variant.nodes or study.nodes, self._machines, None, earlier_nodes)
         # Otherwise a variant with another learning rate would lose the preset that its baseline gets.
-        if (tuned := _tuned_settings(variant)) and (preset := self._preset_without(tuned, overrides, nodes)):
+        # A hyperparameter that all runs share declines the baseline's preset, too.
+        tuned = _tuned_settings(variant) - study.overrides.keys()
+        if tuned and (preset := self._preset_without(tuned, overrides, nodes)):
             config = load_config(study.run_file, overrides, task_preset=preset)
         resume = self._resume
         if folder is not None:
