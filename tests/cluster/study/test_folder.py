@@ -88,3 +88,12 @@ def test_a_list_that_leaves_its_folder_is_refused():
     file.write_text(file.read_text().replace("baseline/", "../"))
     with pytest.raises(RunDirectoryError, match=r"study\.json"):
         read_study(STUDY)
+
+
+def test_a_new_default_for_the_nodes_does_not_end_a_study():
+    launch()
+    folder = StudyFolder(STUDY)
+    upgraded = launch_command(1, node__games_per_core=3).manifest
+    folder.check([Experiment("baseline", (), upgraded, 1)])
+    with pytest.raises(RunDirectoryError, match="games_per_core"):
+        folder.check([Experiment("baseline", ["node.games_per_core"], upgraded, 1)])

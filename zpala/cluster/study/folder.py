@@ -184,8 +184,12 @@ class StudyFolder:
         if now is None:
             return {}
         differences = manifest.differences(now.manifest)
-        local = manifest.local_differences(now.manifest)
-        differences |= {name: local[name] for name in _NODE_SETTINGS if name in local and name in manifest.settings}
+        given_before = set(self._given.get(run.variant, now.given))
+        for name, values in manifest.local_differences(now.manifest).items():
+            # If the user gives the same settings as before, but not this one, an upgrade has changed its default.
+            is_chosen = name in now.given or given_before != set(now.given)
+            if name in _NODE_SETTINGS and name in manifest.settings and is_chosen:
+                differences[name] = values
         if not has_same_env(now):  # Another environment may get other defaults, and has its own spaces and files.
             names = {*self._given.get(run.variant, ()), *now.given, *(manifest.sources.keys() & now.manifest.sources)}
             differences = {name: differences[name] for name in sorted(differences.keys() & names - {"environment.id"})}
