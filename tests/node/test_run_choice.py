@@ -46,7 +46,7 @@ def command(node: str | None = "n0", hosts: str = HOSTS, code: str = "first", **
     config = load_config(
         None, {"preset": "cartpole", **{name.replace("__", "."): value for name, value in settings.items()}}
     )
-    sources = {"mine.py": SourceFile(path="/mine.py", checksum=code, text="")}
+    sources = {"mine.py": SourceFile(path="/mine.py", checksum=code, text=code)}
     manifest = Manifest(task="", settings=config.values(), spaces={}, versions={}, sources=sources, objects={})
     return Invocation(config, manifest, hosts, node)
 

@@ -1,6 +1,7 @@
 """``zpala eval`` and ``zpala plot`` for studies and several runs: which runs count, and stored evaluations."""
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -99,6 +100,17 @@ def test_runs_of_a_variant_with_other_settings_are_not_pooled(tmp_path, played):
     saved(tmp_path / "idea/CartPole-v1/seed-2", 2, run__total_env_steps=77)
     first, second = evaluate_paths([tmp_path], SHORT).returns
     assert (first.startswith("idea, total_env_steps"), second) == (True, "idea, total_env_steps 77")
+
+
+def test_only_a_change_of_code_sets_runs_apart(tmp_path, played):
+    source = tmp_path / "commented_plant.py"
+    text = "import gymnasium\ndef make():\n    return gymnasium.make('CartPole-v1')\n"
+    for seed, addition in enumerate(("", "# a comment\n", "COST = 1\n")):
+        source.write_text(text + addition)
+        saved(tmp_path / f"study/seed-{seed}", seed, f"{source}:make")
+    returns = evaluate_paths([tmp_path / "study"], SHORT).returns
+    assert [len(games["commented_plant.py:make"]) for games in returns.values()] == [2, 1]
+    assert all(re.fullmatch(r"commented_plant\.py \w{8}", label) for label in returns)
 
 
 def test_listed_runs_are_grouped_by_their_settings_and_nodes(tmp_path, played):

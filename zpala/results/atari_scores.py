@@ -25,6 +25,7 @@ ATARI_5 = {"battle_zone": 0.3820, "double_dunk": 0.0679, "name_this_game": 0.310
 SUBSETS = {"Atari-3": ATARI_3, "Atari-5": ATARI_5}
 # These settings may differ between repetitions of an experiment.
 _REPETITION_SETTINGS = ("run.seed", "run.target", "run.target_return")
+_CHECKSUM_DIGITS = 8  # A source file's checksum may become a part of a label.
 
 
 def game_name(settings: EnvironmentConfig) -> str:
@@ -65,6 +66,7 @@ def experiment_of(manifest: Manifest) -> dict[str, object]:
     share one experiment.
     """
     settings = {name: value for name, value in manifest.learning().items() if name not in _REPETITION_SETTINGS}
+    settings |= {name: file.code_checksum()[:_CHECKSUM_DIGITS] for name, file in manifest.sources.items()}
     protocol = protocol_of(recorded_environment(manifest))
     if not protocol:
         return settings

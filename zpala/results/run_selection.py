@@ -132,6 +132,8 @@ def _setting_text(name: str, value: object) -> str:
         return f"{value} node{'' if value == 1 else 's'}"
     if name in (ENVIRONMENT, _ALGORITHM, "preset"):
         return str(value)
+    if name.endswith(".py"):
+        return f"{name} {value}"
     return f"{name.rpartition('.')[2]} {value}"
 
 

@@ -32,7 +32,7 @@ from zpala.system.user_code.file_importer import original_path, shipped_path, so
 from zpala.system.user_code.installed_packages import installed_versions
 from zpala.system.user_code.pickled_objects import other_python_of, pickle_of
 from zpala.system.user_code.references import CodeReference, comparable_name
-from zpala.system.user_code.source_discovery import checksum, code_checksum, source_files
+from zpala.system.user_code.source_discovery import checksum, code_checksum, source_files, tree_checksum
 
 if TYPE_CHECKING:
     from zpala.config.sections import Config
@@ -85,6 +85,13 @@ class SourceFile(BaseModel, frozen=True):
         if path.is_file() and checksum(path) == self.checksum:
             return path.read_bytes()
         return self.text.encode()
+
+    def code_checksum(self) -> str:
+        """Returns a checksum that comments, docstrings and formatting don't change."""
+        try:
+            return tree_checksum(self.text)
+        except SyntaxError, ValueError, RecursionError:
+            return self.checksum
 
 
 class DataFile(BaseModel, frozen=True):
@@ -182,9 +189,18 @@ class Manifest(BaseModel, frozen=True):
         return {name: values for name, values in differences.items() if name.startswith(_LOCAL_SETTINGS)}
 
     def edited_files(self) -> list[str]:
-        """Returns the paths of the user's files that have changed since they were recorded."""
-        paths = {shipped_path(file.path): file.checksum for file in self.sources.values()}
-        return [path for path in paths if os.path.isfile(path) and checksum(Path(path)) != paths[path]]
+        """Returns the paths of the user's files whose code has changed since they were recorded."""
+        files = {shipped_path(file.path): file for file in self.sources.values()}
+        changed = [path for path in files if os.path.isfile(path) and checksum(Path(path)) != files[path].checksum]
+        return [path for path in changed if code_checksum(Path(path)) != files[path].code_checksum()]
+
+    def code_differences(self, now: Manifest) -> Differences:
+        """Returns the ``differences`` without the files in which only comments, docstrings or formatting differ."""
+        differences = self.differences(now)
+        for name in differences.keys() & self.sources.keys() & now.sources.keys():
+            if self.sources[name].code_checksum() == now.sources[name].code_checksum():
+                del differences[name]
+        return differences
 
     def import_roots(self) -> list[Path]:
         """Returns the folders from which the user's files are imported."""

@@ -1,5 +1,6 @@
 """A study's folder keeps its runs comparable when a later command continues or extends it."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -24,8 +25,9 @@ def launch(variant="baseline", env="CartPole-v1", seed=1, nodes=1, given=(), exi
     directory = folder.add(variant, env, seed, has_only_seeds=False)
     command = launch_command(nodes, environment__id=env, run__seed=seed, run__directory=str(directory), **settings)
     names = {*given, *(name.replace("__", ".") for name in settings)}
-    sources = {"mine.py": SourceFile(path="/mine.py", checksum=code, text="")}
-    folder.check([Experiment(variant, names, command.manifest.model_copy(update={"sources": sources}), nodes)])
+    sources = {"mine.py": SourceFile(path="/mine.py", checksum=code, text=code)}
+    command = replace(command, manifest=command.manifest.model_copy(update={"sources": sources}), is_seed=True)
+    folder.check([Experiment(variant, names, command.manifest, nodes)])
     with folder.opened():
         start_run(command, exit_code=exit_code)
     return directory
@@ -97,3 +99,8 @@ def test_a_new_default_for_the_nodes_does_not_end_a_study():
     folder.check([Experiment("baseline", (), upgraded, 1)])
     with pytest.raises(RunDirectoryError, match="games_per_core"):
         folder.check([Experiment("baseline", ["node.games_per_core"], upgraded, 1)])
+
+
+def test_a_new_comment_does_not_end_a_study():
+    assert launch() == launch(code="first  # a comment")
+    assert not (STUDY / "discarded").exists()

@@ -183,7 +183,7 @@ class StudyFolder:
         now = max((other for other in experiments if other.variant == run.variant), key=has_same_env, default=None)
         if now is None:
             return {}
-        differences = manifest.differences(now.manifest)
+        differences = manifest.code_differences(now.manifest)
         given_before = set(self._given.get(run.variant, now.given))
         for name, values in manifest.local_differences(now.manifest).items():
             # If the user gives the same settings as before, but not this one, an upgrade has changed its default.

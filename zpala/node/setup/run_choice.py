@@ -397,7 +397,11 @@ def _may_be_running(node: Path) -> bool:
 def _differences(command: Invocation, node: Path) -> Differences | None:
     """Returns the differences between ``command`` and ``_stored_manifest(node)``, if there is one."""
     manifest = _stored_manifest(node)
-    return None if manifest is None else manifest.differences(command.manifest)
+    if manifest is None:
+        return None
+    if command.is_seed and command.config.run.directory is not None:  # See ``StudyFolder.check``.
+        return manifest.code_differences(command.manifest)
+    return manifest.differences(command.manifest)
 
 
 def _stored_manifest(node: Path) -> Manifest | None:

@@ -99,13 +99,14 @@ def code_checksum(path: Path) -> str:
     Comments, docstrings, formatting and the block ``if __name__ == "__main__"`` don't change it.
     """
     try:
-        return _tree_checksum(source_bytes(path))
+        return tree_checksum(source_bytes(path))
     except SyntaxError, ValueError, RecursionError:
         return checksum(path)
 
 
 @functools.lru_cache(maxsize=1024)  # A command asks for the same files several times.
-def _tree_checksum(code: bytes) -> str:
+def tree_checksum(code: bytes | str) -> str:
+    """Returns the ``code_checksum`` of a file's content. Raises what ``ast.parse`` raises."""
     return hashlib.sha256(repr(_code_of(ast.parse(code))).encode()).hexdigest()
 
 
