@@ -43,6 +43,7 @@ def test_a_variant_gains_nothing_by_lacking_a_hard_game():
     table = table_of({"a": {**easy, "qbert": [0]}, "b": easy})
     assert values(table, IQM) == {"a": 1, "b": 1}
     assert "of a cover only pong, boxing" in table.text()
+    assert "a has no median" in table_of({"a": easy, "b": {"pong": [14.6]}}).text()
 
 
 def test_errors_and_intervals_need_three_seeds():

@@ -68,6 +68,8 @@ def summarise(games: Sequence[GameReturns], resamples: int) -> Summary:
             bands[IQM][variant] = across_games(interquartile_mean, samples, resamples)
             if len(shared) < len(all_games):
                 warnings.append(f"the median and the {IQM} of {variant} cover only {', '.join(shared)}")
+        elif len(by_game) > 1:
+            warnings.append(f"{variant} has no median and no {IQM}: they need two games that all variants have")
         means = {game: values.mean(axis=-1) for game, values in returns[variant].items()}
         for name, value in subset_scores(means).items():
             bands[name][variant] = Band(value, np.full_like(value, np.nan), np.full_like(value, np.nan))
