@@ -52,7 +52,7 @@ class StudyRecord(BaseModel):
     runs: list[StudyRun]
     # For each variant, the names of the settings that the user gave, and "nodes" if it has its own number of nodes.
     given: dict[str, list[str]] = {}
-    cores_per_node: PositiveInt | None = None  # It is kept only for a budget in time.
+    cores_per_node: PositiveInt | None = None  # It is kept only if it affects the results.
 
 
 def read_study(folder: Path) -> list[StudyRun] | None:

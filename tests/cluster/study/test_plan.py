@@ -3,7 +3,7 @@
 import pytest
 
 from tests.node.test_machine_plan import GB, learning_on, workload_of
-from zpala.cluster.study.plan import Demand, StudyPlan, plan_nodes, plan_study
+from zpala.cluster.study.plan import Demand, StudyPlan, cores_for_equal_environments, plan_nodes, plan_study
 from zpala.node.setup.machine_plan import Machine
 
 MACHINES = [Machine(cores, gpus, 4 * cores * GB) for cores, gpus in [(2, 0), (16, 0), (64, 0)]]
@@ -52,3 +52,9 @@ def test_the_nodes_of_all_variants_get_equal_cores():
     demands = [demand_of("breakout", 1, MACHINES[1], nodes) for nodes in (1, 4)]
     assert plan_study(demands) == StudyPlan(2, 5, 3)
     assert plan_study(demands, parallel=1) == StudyPlan(1, 4, 4)
+
+
+@pytest.mark.parametrize(("gpus", "cores", "kept"), [(0, 4, None), (1, 4, 4), (1, 16, 8)])
+def test_later_commands_keep_the_cores_that_decide_the_number_of_games(gpus, cores, kept):
+    demand = demand_of("breakout", 4, Machine(16, gpus, 64 * GB), nodes=1)
+    assert cores_for_equal_environments([demand], cores) == kept

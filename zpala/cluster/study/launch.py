@@ -11,7 +11,7 @@ from zpala.cluster.study.display import PlannedRun, StudyDisplay
 from zpala.cluster.study.folder import StudyFolder
 from zpala.cluster.study.groups import Group, Loader, prepare_groups
 from zpala.cluster.study.messages import describe_groups, describe_machines, describe_study, next_commands
-from zpala.cluster.study.plan import StudyPlan, plan_nodes, plan_study
+from zpala.cluster.study.plan import StudyPlan, cores_for_equal_environments, plan_nodes, plan_study
 from zpala.cluster.study.scheduler import Scheduler
 from zpala.config.precedence import load_config
 from zpala.config.sections import Config
@@ -130,8 +130,11 @@ def _plan_machine(
     lines = []
     if folder is not None and is_timed:
         folder.cores_per_node = kept_cores or plan.cores_per_node
+    elif folder is not None:  # Otherwise the last runs would get more environments, and learn differently.
+        folder.cores_per_node = kept_cores or cores_for_equal_environments(demands, plan.cores_per_node)
     if kept_cores and plan.cores_per_node < kept_cores:
-        lines.append(f"the earlier runs had {kept_cores} cores for each node, so they got more done in the same time")
+        effect = "they got more done in the same time" if is_timed else "they may have had more environments"
+        lines.append(f"the earlier runs had {kept_cores} cores for each node, so {effect}")
     line = f"{PLAN_PREFIX}{plan.runs} run(s) at a time on {demands[0].machine.cores} core(s)"
     return plan, [f"{line}, because {obstacle}" if obstacle else line, *lines]
 

@@ -73,6 +73,21 @@ def plan_study(demands: Sequence[Demand], parallel: int | None = None, cores_per
     return StudyPlan(runs, slots, min(share, cores_per_node or share))
 
 
+def cores_for_equal_environments(demands: Sequence[Demand], cores_per_node: int) -> int | None:
+    """Returns the fewest cores that give each node as many environments as ``cores_per_node``, or None if any do."""
+
+    def environments(cores: int) -> list[int]:
+        return [
+            plan_node(demand.workload, cores, demand.nodes or 1, has_gpu=demand.machine.gpus > 0).environments
+            for demand in demands
+        ]
+
+    if environments(1) == environments(demands[0].machine.cores):
+        return None
+    planned = environments(cores_per_node)
+    return next(cores for cores in range(1, cores_per_node + 1) if environments(cores) == planned)
+
+
 def _slots_for(demand: Demand) -> int:
     """Returns how many nodes of ``demand`` fit the machine's cores, GPUs and memory, but at least 1."""
     machine, workload, learning, _, _ = demand
