@@ -17,6 +17,16 @@ def row_of_readme(figure: str) -> str:
     return row
 
 
+def test_the_time_and_the_speeds_on_a_gpu() -> None:
+    runs = pages.data("gpu")
+    emulators, pong, cpu = (select(runs, part=part)[0] for part in ("emulators", "pong", "cpu"))
+    row = row_of_readme(f"learns Pong in {pong['reached_s']:.0f} s")
+    assert f"{pong['sps'] / cpu['sps']:.1f} times the steps" in row
+    assert row.endswith(f"| {pong['commit']} |")
+    assert f"{pong['sps'] / emulators['sps']:.2f} of its emulators' rate" in RESULTS
+    assert all(f"| {run['sps']:,} |" in RESULTS for run in runs)
+
+
 def test_the_lead_in_the_race() -> None:
     results = pages.data("race")
     runs = select(results, kind="run", contestant="zpala")
