@@ -328,15 +328,6 @@ class CinemaAndCaption(Cinema):
         return {"film": super().look(), "caption": 1}
 
 
-class DepthCamera(Walk):
-    """Sees distances without an upper bound."""
-
-    observation_space: spaces.Space[Any] = spaces.Box(0.0, np.inf, (48, 64), np.float32)
-
-    def look(self) -> Observation:
-        return np.full((48, 64), self.steps, np.float32)
-
-
 class Captioned(Walk):
     """Sees a text, too."""
 

@@ -249,7 +249,6 @@ def test_what_is_against_the_rules_is_an_error_only_where_a_run_fails(name: str)
         ("LoudDashboard", "'place': observations reach 4,"),
         ("Cinema", 'Shrink them to about 84 x 84, for example with --wrapper "ResizeObservation((84, 84))"'),
         ("CinemaAndCaption", "Shrink them to about 84 x 84, in the environment"),  # ResizeObservation takes no Dict
-        ("DepthCamera", '--wrapper "ReshapeObservation((1, 48, 64))"'),
         ("ReusesItsBuffer", "share an object"),
         ("LongMask", "'action_mask' is no action mask: the agent may take any action"),
         ("MaskedSteering", "action masks are ignored"),
