@@ -140,8 +140,7 @@ def learn(
 
 @pytest.mark.cuda
 @pytest.mark.parametrize("case", CASES)
-def test_replaying_equals_computing_on_cuda(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch.backends.cudnn, "deterministic", True)
+def test_replaying_equals_computing_on_cuda(case: str) -> None:
     device = torch.device("cuda")
     given, expected = CASES[case][2], CASES[case][4]
     plain, replaying = agent_of(case, device), agent_of(case, device)
