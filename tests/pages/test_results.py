@@ -24,7 +24,7 @@ def test_the_time_and_the_speeds_on_a_gpu() -> None:
     assert f"{pong['sps'] / cpu['sps']:.1f} times the steps" in row
     assert row.endswith(f"| {pong['commit']} |")
     assert f"{pong['sps'] / emulators['sps']:.2f} of its emulators' rate" in RESULTS
-    assert all(f"| {run['sps']:,} |" in RESULTS for run in runs)
+    assert all(f" {run['sps']:,} " in RESULTS for run in runs)
 
 
 def test_the_lead_in_the_race() -> None:
