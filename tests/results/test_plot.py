@@ -87,6 +87,13 @@ def test_one_directory_has_the_number_of_nodes_that_trained(tmp_path: Path, line
     assert "no data" not in " ".join(curves.coverage())
 
 
+def test_a_row_whose_run_time_is_stale_makes_no_gap(tmp_path: Path) -> None:
+    rows = in_cluster(rows_of([100] * 4), 0)
+    rows[1]["cluster_time_s"] = rows[0]["cluster_time_s"]  # The node wrote this row as soon as a suspension ended.
+    (run,) = read_runs([make_run(tmp_path, {"n0": rows})])
+    assert not run.curves[0].gaps()
+
+
 def test_the_files_of_all_nodes_need_no_note(tmp_path: Path) -> None:
     nodes = {"n0": in_cluster(rows_of([100] * 9), 0, nodes=2), "n1": in_cluster(rows_of([100] * 3), 60, nodes=2)}
     assert not read_runs([make_run(tmp_path, nodes)])[0].coverage()

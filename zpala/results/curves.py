@@ -92,7 +92,9 @@ class Curve:
 
     def gaps(self) -> list[str]:
         """Returns a phrase for each part of the run before this node joined, or during which it was down."""
-        missed_s = np.diff(self.metric(CLUSTER_TIME) - self.metric("time_s"), prepend=0.0)
+        # The run's time reaches the learner late, for example after a suspension. Catching up is no gap.
+        lead_s = np.fmax.accumulate(np.maximum(self.metric(CLUSTER_TIME) - self.metric("time_s"), 0.0))
+        missed_s = np.diff(lead_s, prepend=0.0)
         env_steps = self.positions("env_steps")
         minutes = self.positions("minutes")
         phrases = []
