@@ -49,8 +49,6 @@ class NoScaling:
     def begin(self, link: GossipLink) -> float:
         return 1.0
 
-    def end(self) -> None: ...
-
     def restart(self) -> None: ...
 
 

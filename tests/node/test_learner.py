@@ -256,10 +256,7 @@ def test_a_node_that_averages_makes_longer_steps_by_default(
     scaled.enough = lambda node: node.algorithm.learning_rates[-1] > 1.2e-3
     fixed.enough = lambda node: node.port.deltas_applied > 0
     list(pool.map(Node.run, nodes))
-    rates = np.array(scaled.algorithm.learning_rates)
-    assert rates[0] == 1e-3
-    assert rates.max() <= 1e-3 * 2**0.5
-    assert np.abs(np.diff(rates)).max() < 1e-4
+    assert max(scaled.algorithm.learning_rates) == pytest.approx(1e-3 * 2 ** (1 / 3))
     assert set(fixed.algorithm.learning_rates) == {1e-3}
 
 

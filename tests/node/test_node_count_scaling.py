@@ -16,6 +16,7 @@ from zpala.gossip.events import ApplyAveragingDelta, ClusterView
 from zpala.node.loop.growing_batch import learning_rate_factor
 from zpala.node.loop.node_count_scaling import (
     REPORT_UPDATES,
+    CubeRootScaling,
     GrowingBatchScaling,
     batch_grows,
     describe_scaling,
@@ -67,7 +68,10 @@ def test_only_the_batch_of_pala_grows(preset: str) -> None:
 @pytest.mark.parametrize(
     ("rule", "expected"),
     [
-        (True, "= true, this node multiplies the learning rate by up to 4, and averages as often as gossip.max_share"),
+        (
+            True,
+            "= true, this node multiplies the learning rate by up to 2.5, and averages as often as",
+        ),
         (
             "growing_batch",
             "= growing_batch, this node multiplies the learning rate by up to 12, and aims at 1 exchange",
@@ -111,6 +115,17 @@ def test_the_learning_rate_follows_the_live_nodes_and_their_exchanges(
     assert learning_rate_factor(nodes, environment_share, exchanges) == pytest.approx(expected)
 
 
+def test_the_default_rule_follows_the_live_nodes() -> None:
+    config = load_config(None, {"network.hidden_sizes": [8]})
+    algorithm = create_algorithm(config, spec_of("CartPole-v1"), 0, torch.device("cpu"))
+    scaling = CubeRootScaling(config, algorithm, environment_share=1 / 4)
+    # A node that is left alone has a quarter of the batch.
+    for nodes, expected in ((8, 2.0), (27, 3.0), (1, 0.5)):
+        link = cast(GossipLink, SimpleNamespace(view=ClusterView(live=nodes - 1)))
+        assert scaling.begin(link) == pytest.approx(expected)
+        assert algorithm.max_grad_norm == nodes * config.algorithm.max_grad_norm
+
+
 def test_too_few_exchanges_lower_the_learning_rate_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
     config = load_config(None, {"algorithm.optimizer": "soap", "network.hidden_sizes": [8]})
     algorithm = create_algorithm(config, spec_of("CartPole-v1"), 0, torch.device("cpu"))
@@ -122,7 +137,6 @@ def test_too_few_exchanges_lower_the_learning_rate_with_one_warning(caplog: pyte
         for update in range(2 * REPORT_UPDATES):
             applied = [] if update % updates_per_exchange else [delta]
             factor = scaling.begin(cast(GossipLink, SimpleNamespace(view=ClusterView(live=15), applied=applied)))
-            scaling.end()
         return factor
 
     with caplog.at_level(logging.INFO, "zpala.node.loop.node_count_scaling"):

@@ -106,7 +106,6 @@ class RoundLearner(Learner):
         self.busy_until = -math.inf
         self.peer_state: LoadPeerState | None = None
         self.state_loads = 0
-        self.optimizer_steps = 0
         self.batches: list[list[int]] = []
         self.timeouts = 0
         self.slot[:] = 0
@@ -377,7 +376,6 @@ class SimulatedWork:
     def _step(self, duration_s: float) -> None:
         learner = self._learner
         self.optimizer_steps += 1
-        learner.optimizer_steps += 1
         learner.busy_until = learner.clock() + duration_s
         learner.has_changes = True
         learner.strategy.stepped(learner.link)
@@ -445,27 +443,16 @@ class SimulatedLink:
 
 
 class CheckedScaling:
-    """Is a ``LearningRateScaling`` that checks its measurements: they cover every optimiser step, and no averaging."""
+    """Is a ``LearningRateScaling`` that checks that it is restarted with each model that a peer's replaces."""
 
     def __init__(self, learner: RoundLearner) -> None:
         self._learner = learner
-        self._measured_steps = 0
-        self._applied_at_begin = 0
         self._restarts = 0
 
     def begin(self, link: GossipLink) -> float:
-        learner = self._learner
-        if self._measured_steps < learner.optimizer_steps:
-            learner.violation("has not measured an optimiser step")
-        if self._restarts < learner.state_loads:
-            learner.violation("keeps the measurements of a model that was replaced")
-        self._applied_at_begin = learner.applied_through
+        if self._restarts < self._learner.state_loads:
+            self._learner.violation("keeps the delayed step of a model that was replaced")
         return 1.0
-
-    def end(self) -> None:
-        self._measured_steps = self._learner.optimizer_steps
-        if self._learner.applied_through != self._applied_at_begin:
-            self._learner.violation("measures averaging as if it were learning")
 
     def restart(self) -> None:
         self._restarts += 1

@@ -222,7 +222,6 @@ def test_ending_a_round_before_its_optimiser_steps(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize(
     ("name", "mutant", "text"),
     [
-        ("stepped", lambda self, link: link.average(), "measures averaging"),
         ("state_loaded", lambda self: None, "a model that was replaced"),
         ("commit", Strategy.commit, "has miscounted"),
         ("poll", lambda self, link: self.skip_own(), "but has learned from"),

@@ -1,7 +1,7 @@
 """The strategy of GALA and PALA: each node learns from its own rollouts, and the nodes only average their models.
 
-With 1/N of every batch and sqrt(N) times the learning rate, the average of N models makes the same optimiser steps as
-one node with the whole batch. ``node/loop/node_count_scaling.py`` applies this rule, or that of a growing batch.
+The average of N models makes shorter steps than each of them, so ``node/loop/node_count_scaling.py`` raises the
+learning rate.
 """
 
 from typing import Protocol
@@ -18,10 +18,8 @@ class LearningRateScaling(Protocol):
     def begin(self, link: GossipLink) -> float:
         """Returns the learning rate's multiplier. It is called after gossip averaging, and before local learning."""
 
-    def end(self) -> None:
-        """Records the end of local learning, before gossip averaging changes the parameters."""
-
-    def restart(self) -> None: ...
+    def restart(self) -> None:
+        """Forgets all that belongs to the model which a peer's has replaced."""
 
 
 class OwnRollouts(Strategy):
@@ -61,13 +59,10 @@ class OwnRollouts(Strategy):
 
     def stepped(self, link: GossipLink) -> None:
         if self._averages_each_step:
-            self._scaling.end()
             link.average()
-            self._scaling.begin(link)
 
     def commit(self, batch: Batch | int, link: GossipLink, learning_s: float) -> None:
         super().commit(batch, link, learning_s)
-        self._scaling.end()
         link.updated(0)
 
     def state_loaded(self) -> None:

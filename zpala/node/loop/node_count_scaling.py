@@ -1,26 +1,22 @@
 """Adapts batch size and learning rate to the number of nodes, if each node learns only from its own rollouts.
 
 Only ``algorithm.scale_with_nodes`` chooses the rule, and all nodes of a run must have the same value. With true,
-``MeasuredScaling`` sets the learning rate; ``experience/strategies/own_rollouts.py`` gives the reason. With
-"growing_batch", ``GrowingBatchScaling`` does. A node's cores and workers change only its number of environments.
+``CubeRootScaling`` sets the learning rate, and with "growing_batch", ``GrowingBatchScaling`` does. A node's cores and
+workers change only its number of environments.
 """
 
 import logging
 import math
-
-import torch
 
 from zpala.config.sections import Config
 from zpala.experience.strategies.strategy import GossipLink
 from zpala.gossip.partners import exchanges_per_update
 from zpala.gossip.snapshots import MAX_QUEUED
 from zpala.node.loop import growing_batch
-from zpala.node.loop.learning_rate_factor import LearningRateFactor
 from zpala.rl.algorithm_lookup import find_algorithm
 from zpala.rl.learning.algorithm import Algorithm
 from zpala.rl.spec import EnvironmentSpec
 
-SAMPLE = 16_384  # number of parameters whose movement is measured, evenly spread over the vector
 EXCHANGE_SMOOTHING = 0.05  # the weight of the newest update in the moving average of the exchanges per update
 REPORT_UPDATES = 200  # The log judges the exchanges per update over this number of updates.
 
@@ -74,7 +70,7 @@ def describe_scaling(config: Config, nodes: int, own_envs: int) -> list[str]:
         averaging = f"aims at {exchanges:.2g} exchange(s) per update"
     else:
         rule = "true"
-        factor = math.sqrt(nodes)
+        factor = math.cbrt(nodes)
         averaging = "averages as often as gossip.max_share allows"
     run = f"with {nodes} nodes and algorithm.scale_with_nodes = {rule}"
     return [f"{run}, this node multiplies the learning rate by up to {factor:.2g}, and {averaging}"]
@@ -108,14 +104,12 @@ class GrowingBatchScaling:
         exchanges = len(link.applied) / self._algorithm.steps_per_update
         self._recent_exchanges += EXCHANGE_SMOOTHING * (exchanges - self._recent_exchanges)
         self._exchanges += exchanges
-        factor = self._algorithm.optimizer.lr_multiplier = self._factor(self._recent_exchanges)
-        return factor
-
-    def end(self) -> None:
         self._updates += 1
         if self._updates == REPORT_UPDATES:
             self._report(self._exchanges / self._updates)
             self._updates = self._exchanges = 0
+        factor = self._algorithm.optimizer.lr_multiplier = self._factor(self._recent_exchanges)
+        return factor
 
     def restart(self) -> None:
         """Drops the delayed step, which belongs to the parameters that a peer's have replaced."""
@@ -146,73 +140,31 @@ class GrowingBatchScaling:
             _log.info("too few exchanges no longer limit this node's learning rate")
 
 
-class MeasuredScaling:
-    """Scales the learning rate and gradient clipping with the number of nodes that average.
+class CubeRootScaling:
+    """Multiplies the learning rate by the cube root of the number of live nodes.
 
-    It measures how much each local update changes a sample of the parameters. ``LearningRateFactor`` compares this
-    change with the distance to the peers' parameters, and computes the multiplier of the learning rate.
+    The average of N independent steps is sqrt(N) times shorter than each, and that of equal steps is as long. The
+    nodes' steps are partly alike, so the factor lies in between.
 
     This node has the fraction ``environment_share`` of ``num_envs``. While nodes are missing, the live nodes' combined
     batch is smaller than the configured one. The learning rate then falls with the square root of the batch size.
+    If the algorithm makes one optimiser step per rollout, its ``max_grad_norm`` is multiplied by the live nodes.
     """
 
-    def __init__(self, config: Config, algorithm: Algorithm, environment_share: float = 1.0) -> None:
-        self._environment_share = environment_share
-        momentum = algorithm.optimizer.MOMENTUM
-        self._factor = LearningRateFactor(momentum) if scales_with_nodes(config) else None
+    def __init__(self, config: Config, algorithm: Algorithm, environment_share: float) -> None:
+        self._is_enabled = scales_with_nodes(config)
         self._algorithm = algorithm
-        trainable = algorithm.flat.parameters[algorithm.flat.trainable_from :]
-        stride = math.ceil(len(trainable) / SAMPLE)
-        if stride % 2 == 0:  # Matrix rows have even lengths, so an even stride would miss columns.
-            stride += 1
-        self._sample = trainable[::stride]
-        # The copy of the sample that ``begin`` has made, or None if nothing is being measured.
-        self._sample_at_begin: torch.Tensor | None = None
-        self._steps_at_begin = 0  # number of optimiser steps when the measurement began
-        self._live_nodes = 0  # number of live nodes when the measurement began
-        # The sum of the squared norms of the sample's changes per update, since the last exchange.
-        self._square_moved = torch.zeros((), device=trainable.device)
-
-    def restart(self) -> None:
-        """Restarts the estimate of the learning rate's multiplier, after a peer's model has replaced this node's."""
-        if self._factor is not None:
-            self._factor.restart()
-            self._square_moved.zero_()
+        self._environment_share = environment_share
+        self._nodes = 1
 
     def begin(self, link: GossipLink) -> float:
-        """Begins to measure how much a local update changes the parameters. Returns the learning rate's multiplier.
-
-        Call it after averaging with peers, so that the measurement includes only learning.
-        """
-        factor = self._factor
-        if factor is None:
+        if not self._is_enabled:
             return 1.0
-        if link.applied and factor.nodes > 1.0:
-            # Distances are relative to the norm of the parameters.
-            square_length = torch.dot(self._sample, self._sample).clamp(min=1e-30)
-            square_moved = float(self._square_moved / square_length)
-            self._square_moved.zero_()
-            for delta in link.applied:
-                factor.exchanged(max(link.view.live + 1, 2), delta.distance**2, square_moved)
-                square_moved = 0.0
-        self._live_nodes = link.view.live + 1
-        has_peers = max(self._live_nodes, factor.nodes) > 1.0
-        self._sample_at_begin = self._sample.clone() if has_peers else None
-        self._steps_at_begin = self._algorithm.optimizer.steps
-        return factor.value * math.sqrt(min(1.0, self._live_nodes * self._environment_share))
+        nodes = link.view.live + 1
+        if nodes != self._nodes and self._algorithm.CAPABILITIES.one_step:
+            self._algorithm.max_grad_norm.fill_(nodes * self._algorithm.settings.max_grad_norm)
+        self._nodes = nodes
+        return math.cbrt(nodes) * math.sqrt(min(1.0, nodes * self._environment_share))
 
-    def end(self) -> None:
-        """Records how much the local update has changed the parameters since ``begin``. Call it before averaging.
-
-        If the algorithm makes one optimiser step per rollout, it also sets the gradient clipping threshold to the
-        configured ``max_grad_norm`` times the recent mean number of live nodes.
-        """
-        factor = self._factor
-        if factor is None or self._algorithm.optimizer.steps == self._steps_at_begin:
-            return
-        factor.updated(self._live_nodes)
-        if self._algorithm.CAPABILITIES.one_step:
-            self._algorithm.max_grad_norm.fill_(factor.nodes * self._algorithm.settings.max_grad_norm)
-        if self._sample_at_begin is not None:
-            step = self._sample_at_begin.sub_(self._sample)
-            self._square_moved += torch.dot(step, step)
+    def restart(self) -> None:
+        """Does nothing, because the factor doesn't depend on the model."""

@@ -37,7 +37,7 @@ from zpala.experience.transition_records import IMPORTED, VERSION, StepFormat, S
 from zpala.gossip.events import TransitionChunk
 from zpala.gossip.messages import ExperienceLogId
 from zpala.gossip.transition_store import INDEX_BYTES, TransitionStore
-from zpala.node.loop.node_count_scaling import GrowingBatchScaling, MeasuredScaling, batch_grows
+from zpala.node.loop.node_count_scaling import CubeRootScaling, GrowingBatchScaling, batch_grows
 from zpala.node.setup.sharing_strategy import choose_strategy, why_no_log, why_no_log_replay
 from zpala.results.transition_table import units_of
 from zpala.rl.learning.algorithm import Algorithm
@@ -154,7 +154,7 @@ def _build_strategy(
         return choice.strategy(round_settings, log, slots, progress, time.monotonic)
     share = slots / round_settings.slots
     grows = batch_grows(config)
-    scaling = GrowingBatchScaling(algorithm, share) if grows else MeasuredScaling(config, algorithm, share)
+    scaling = GrowingBatchScaling(algorithm, share) if grows else CubeRootScaling(config, algorithm, share)
     own_settings = replace(round_settings, slots=slots)
     return OwnRollouts(own_settings, log, progress, scaling, averages_each_step=isinstance(algorithm, OffPolicy))
 

@@ -145,7 +145,7 @@ OptimizerName = Literal["adam", "rmsprop", "rmsprop_tf", "soap"]
 ScalingRule = Annotated[
     bool | Literal["growing_batch"],
     Field(
-        description="How N nodes share the run. true: lr grows by a measured factor of at most sqrt(N). growing_batch: "
+        description="How N nodes share the run. true: lr grows by the cube root of N. growing_batch: "
         "they divide sqrt(N) times num_envs, and lr grows by up to N. false: each keeps num_envs and lr."
     ),
 ]

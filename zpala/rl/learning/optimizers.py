@@ -60,7 +60,6 @@ class Optimizer(ABC):
         ```
     """
 
-    MOMENTUM: ClassVar[float] = 0.0
     WARM_UP: ClassVar[int] = 1  # The learning rate rises linearly over this number of steps.
 
     def __init__(self, settings: AlgorithmSettings, flat: FlatParameters) -> None:
