@@ -148,6 +148,8 @@ def test_replaying_equals_computing_on_cuda(case: str) -> None:
     for one, other in zip(learn(plain, given, device), learn(replaying, given, device), strict=True):
         for found, wanted in zip(other, one, strict=True):
             torch.testing.assert_close(found, wanted, rtol=1e-3, atol=1e-4)
+        # CUDA's sums don't repeat exactly. In a deep network, a few updates amplify one rounding error 10,000 times.
+        replaying.flat.parameters.copy_(plain.flat.parameters)
     assert set(graphs.recorded) == expected
     assert not graphs.refused
 
