@@ -192,6 +192,8 @@ def _draw_panel(axes: Axes, panel: Panel, styles: Styles, baseline: float | None
     if not any(np.size(line.get_xdata()) for line in axes.lines):
         text = "no value yet" if panel.metric else "no episode has ended"
         axes.text(0.5, 0.5, text, color=GREY, horizontalalignment="center", transform=axes.transAxes)
+        axes.tick_params(length=0, labelbottom=False, labelleft=False)
+        axes.grid(visible=False)
     if has_y_label:
         axes.set_ylabel(_quantity(panel))
     if panel.game:
