@@ -29,6 +29,7 @@ VECTOR = spaces.Box(-1.0, 1.0, (2,))
 CHOICE = spaces.Discrete(3)
 PIXELS = spec_of("task", SCREEN, CHOICE)
 CONTROL = spec_of("task", VECTOR, VECTOR)
+UNBOUNDED = spec_of("task", VECTOR, spaces.Box(-np.inf, np.inf, (1,)))
 TASK = {"environment.id": "Task-v0"}
 SUBCLASS = """
 import zpala
@@ -71,7 +72,9 @@ def repeated(spec, given):
         (spec_of("task", spaces.Box(0.0, np.inf, (48, 64)), CHOICE, depth_images=False), None),
         (spec_of("task", spaces.Box(0, 255, (7, 7, 3), np.uint8), CHOICE).with_masks(), None),
         (spec_of("task", VECTOR, CHOICE), None),
-        (CONTROL, task_preset.CONTINUOUS_PRESET),
+        (CONTROL, "sac-simulator"),
+        (UNBOUNDED, "ppo-mujoco"),
+        (spec_of("task", spaces.Box(-1.0, 1.0, (5000,)), VECTOR), "ppo-mujoco"),
     ],
 )
 def test_the_spaces_choose_the_preset(spec, preset):
@@ -87,7 +90,7 @@ def test_a_setting_of_the_learner_declines_the_preset(given):
     assert chosen(PIXELS, given).preset is None
 
 
-@pytest.mark.parametrize("preset", ["ppo-mujoco", "sac-halfcheetah", "sac-pendulum", "sac-simulator"])
+@pytest.mark.parametrize("preset", ["ppo-mujoco", "sac-simulator"])
 def test_a_chosen_preset_leaves_the_task_and_the_budget_alone(preset, monkeypatch):
     monkeypatch.setattr(task_preset, "CONTINUOUS_PRESET", preset)
     given = {"environment.args.size": 3, "environment.controller": 0.0, "environment.num_envs": 3, "run.seed": 7}
@@ -96,11 +99,9 @@ def test_a_chosen_preset_leaves_the_task_and_the_budget_alone(preset, monkeypatc
     if preset == "ppo-mujoco":
         expected |= {"algorithm.scale_rewards": True, "algorithm.num_steps": 128}
     assert config.values() == expected
-    unbounded = spec_of("task", VECTOR, spaces.Box(-np.inf, np.inf, (1,)))
-    assert chosen(unbounded, {}).preset == (None if preset.startswith("sac") else preset)
 
 
-@pytest.mark.parametrize("spec", [PIXELS, CONTROL, spec_of("task", VECTOR, CHOICE)])
+@pytest.mark.parametrize("spec", [PIXELS, CONTROL, UNBOUNDED, spec_of("task", VECTOR, CHOICE)])
 @pytest.mark.parametrize("is_stored", [False, True])
 def test_the_nodes_of_a_launcher_read_its_choice_and_make_none(spec, is_stored):
     config = chosen(spec, {})
@@ -114,18 +115,18 @@ def test_the_nodes_of_a_launcher_read_its_choice_and_make_none(spec, is_stored):
 @pytest.mark.parametrize("cores", [2, 32])
 def test_a_slow_simulator_gets_the_same_plan_as_with_the_plain_algorithm(cores):
     def plan(config):
-        workload = Workload(config, CONTROL, 16, SimulatorProfile(step_s=0.05, computes=True))
+        workload = Workload(config, UNBOUNDED, 16, SimulatorProfile(step_s=0.05, computes=True))
         return plan_machine(Machine(cores, 0, 2**40), workload, Learning(SharedBatch, 1e-4))
 
-    assert plan(chosen(CONTROL, {})) == plan(chosen(CONTROL, {"algorithm.name": "ppo"}))
-    assert plan(chosen(CONTROL, {"environment.num_envs": 5})).node.environments == 5
-    stored = toml_source(chosen(CONTROL, {}).to_toml(), "config.toml")
+    assert plan(chosen(UNBOUNDED, {})) == plan(chosen(UNBOUNDED, {"algorithm.name": "ppo"}))
+    assert plan(chosen(UNBOUNDED, {"environment.num_envs": 5})).node.environments == 5
+    stored = toml_source(chosen(UNBOUNDED, {}).to_toml(), "config.toml")
     assert plan(load_config(stored, {"environment.num_envs": 5}, is_stored=True)).node.environments == 5
 
 
 def test_an_environment_of_gymnasium_keeps_the_environments_of_the_preset():
-    named = load_config(None, {"preset": task_preset.CONTINUOUS_PRESET})
-    assert chosen(CONTROL, {"environment.id": "Pendulum-v1"}).environment.num_envs == named.environment.num_envs
+    named = load_config(None, {"preset": "ppo-mujoco"})
+    assert chosen(UNBOUNDED, {"environment.id": "Pendulum-v1"}).environment.num_envs == named.environment.num_envs
 
 
 @pytest.mark.parametrize("env", ["Task-v0", "ALE/Pong-v5"])

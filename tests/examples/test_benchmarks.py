@@ -13,7 +13,14 @@ from tests.end_to_end.processes import stdout_of
 from tests.waiting import LIMIT_S
 
 STUDIES = ROOT / "tests/benchmarks/studies"
-STUDY_RUNS = {"gala-breakout": 4, "gala-games": 10, "many-games": 4, "mujoco": 6, "random-games": 6}
+STUDY_RUNS = {
+    "continuous-presets": 20,
+    "gala-breakout": 4,
+    "gala-games": 10,
+    "many-games": 4,
+    "mujoco": 6,
+    "random-games": 6,
+}
 
 
 @pytest.mark.slow
@@ -116,7 +123,7 @@ def test_no_run_starts_from_a_timing_beside_another_load(tmp_path: Path) -> None
 @pytest.mark.parametrize("name", STUDY_RUNS)
 def test_a_study_plans_its_runs(name: str, tmp_path: Path) -> None:
     # The tests don't need MuJoCo, so other tasks with continuous actions stand in for its robots.
-    envs = ["--envs", "Pendulum-v1,MountainCarContinuous-v0"] if name == "mujoco" else []
+    envs = ["--envs", "Pendulum-v1,MountainCarContinuous-v0"] if name in ("mujoco", "continuous-presets") else []
     shown = stdout_of("launch", STUDIES / f"{name}.toml", *envs, "--dry-run", cwd=tmp_path)
     assert f"a study of {STUDY_RUNS[name]} run(s)" in shown
 

@@ -18,6 +18,7 @@ import pytest
 import torch
 from gymnasium.wrappers import NormalizeReward, TimeLimit
 from numpy.typing import NDArray
+from torch.nn.modules.module import register_module_forward_hook
 from typer.testing import CliRunner
 
 from tests.rl.rollouts import network_of
@@ -41,6 +42,7 @@ from zpala.runs.code_trust import note_as_trusted
 from zpala.runs.directory import NodeDirectory, create_node_directory, node_directories
 from zpala.runs.manifest import add_revision, make_manifest
 from zpala.runs.trained_models import are_separate_runs, load_agents, load_trained, manifest_of
+from zpala.system.global_state import torch_threads
 
 LENGTHS = "tests.results.test_evaluate:Lengths"
 
@@ -437,6 +439,20 @@ def test_short_games_are_not_counted_more_often(monkeypatch: pytest.MonkeyPatch)
 def test_the_games_are_as_many_as_asked_for() -> None:
     config = configure(LENGTHS)
     assert [len(play(config, parameters_of(config, 0), episodes=count)) for count in (1, 16, 17)] == [1, 16, 17]
+
+
+def test_images_get_one_thread_if_idle_threads_would_spin(monkeypatch: pytest.MonkeyPatch) -> None:
+    """So it is in a script that has imported PyTorch first. On a busy machine, the threads would block each other."""
+    monkeypatch.delenv("OMP_WAIT_POLICY", raising=False)
+    monkeypatch.setattr(evaluate, "available_cores", lambda: 2)
+    config = load_config(
+        None, {"environment.id": "ALE/Pong-v5", "environment.args": {"max_num_frames_per_episode": 80}}
+    )
+    parameters = parameters_of(config, 0)
+    counts = set()
+    with torch_threads(2), register_module_forward_hook(lambda *_: counts.add(torch.get_num_threads())):
+        play(config, parameters, episodes=1)
+    assert counts == {1}
 
 
 def only_twenty(num_envs: int, render_mode: str | None = None) -> Any:

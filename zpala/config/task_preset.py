@@ -6,17 +6,20 @@ depends on nothing that is measured, so all nodes make the same one. An Atari id
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING
 
 from zpala.config.precedence import IMAGE_PRESET, extends_a2c, load_config
 from zpala.config.sections import Config
-from zpala.config.settings_source import SettingsSource
-from zpala.config.toml_files import preset_source, toml_source
+from zpala.config.toml_files import toml_source
 
 if TYPE_CHECKING:
     from zpala.rl.spec import EnvironmentSpec
 
-CONTINUOUS_PRESET = "ppo-mujoco"
+CONTINUOUS_PRESET = "sac-simulator"
+# SAC needs bounded actions, and a replay buffer of a million observations.
+CONTINUOUS_PRESET_WITHOUT_REPLAY = "ppo-mujoco"
+REPLAYED_BYTES_MAX = 2_000
 
 
 def preset_for(config: Config, spec: EnvironmentSpec) -> str | None:
@@ -28,9 +31,9 @@ def preset_for(config: Config, spec: EnvironmentSpec) -> str | None:
         return IMAGE_PRESET
     if not isinstance(spec.actions, Box) or config.algorithm.name not in ALGORITHMS:
         return None
-    algorithm = preset_source(CONTINUOUS_PRESET, SettingsSource("", {}, {})).values["algorithm.name"]
-    needs_bounds = ALGORITHMS[str(algorithm)].CAPABILITIES.heads == "twin_critics"
-    return None if needs_bounds and not spec.actions.is_bounded else CONTINUOUS_PRESET
+    observation_bytes = math.prod(spec.observation_shape) * spec.observation_dtype.itemsize
+    suits_sac = spec.actions.is_bounded and observation_bytes <= REPLAYED_BYTES_MAX
+    return CONTINUOUS_PRESET if suits_sac else CONTINUOUS_PRESET_WITHOUT_REPLAY
 
 
 def is_preset_open(config: Config) -> bool:

@@ -57,6 +57,7 @@ from zpala.system.cgroups import available_cores
 from zpala.system.device_choice import try_device
 from zpala.system.global_state import torch_threads
 from zpala.system.tables_and_progress import METRICS_SHOWN, progress, render_table
+from zpala.system.torch_env_vars import idle_threads_sleep
 from zpala.system.user_code.file_importer import file_label
 
 MEAN = "average"
@@ -453,7 +454,8 @@ def play(
                     limit = math.inf
                 played.limit = limit
                 # Small networks gain nothing from a second thread, and would wait for it.
-                with torch_threads(threads if len(spec.observation_shape) > 1 else 1):
+                uses_threads = len(spec.observation_shape) > 1 and idle_threads_sleep()
+                with torch_threads(threads if uses_threads else 1):
                     if agent.is_controller:
                         steps = controller_turns(pool)
                     else:

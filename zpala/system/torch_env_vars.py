@@ -28,3 +28,8 @@ def prepare_import() -> None:
     if "torch" not in sys.modules:
         for name, value in torch_variables().items():
             os.environ.setdefault(name, value)
+
+
+def idle_threads_sleep() -> bool:
+    """Returns whether several threads of PyTorch are safe on a busy machine; see ``torch_variables``."""
+    return os.environ.get("OMP_WAIT_POLICY", "").upper() == "PASSIVE"

@@ -48,7 +48,7 @@ def test_the_fix_of_a_failed_run_gets_its_new_default():
     assert group.launcher.config.algorithm.weight == 0.1
 
 
-@pytest.mark.parametrize(("shared", "preset"), [({}, "ppo-mujoco"), ({"algorithm.lr": 0.001}, None)])
+@pytest.mark.parametrize(("shared", "preset"), [({}, "sac-simulator"), ({"algorithm.lr": 0.001}, None)])
 def test_another_learning_rate_has_the_preset_of_its_baseline(shared, preset):
     _, groups = groups_of({"baseline": {}, "fast": {"lr": 0.002}}, {"environment.id": "Pendulum-v1", **shared})
     assert [group.launcher.config.preset for group in groups] == [preset, preset]

@@ -17,7 +17,6 @@ from zpala.environments.adapters.create import takes_num_envs
 from zpala.environments.stepping.preflight import is_shipped
 from zpala.errors import ConfigError
 from zpala.gossip.hosts import HostList
-from zpala.rl.action_spaces import Box
 from zpala.rl.algorithm_lookup import find_algorithm
 from zpala.rl.algorithms.nstep_q import NStepQSettings
 from zpala.rl.learning.off_policy import ReplaySettings
@@ -27,8 +26,6 @@ from zpala.rl.models.settings import NETWORK_NAMES
 from zpala.rl.models.trunks import IMAGE_TRUNKS, MLP
 from zpala.rl.observation_layout import IMAGE_MIN, is_image
 from zpala.rl.spec import EnvironmentSpec
-
-_FOR_SIMULATORS = "--preset sac-simulator"
 
 _log = logging.getLogger(__name__)
 
@@ -94,15 +91,11 @@ def better_option(config: Config, spec: EnvironmentSpec) -> str:
         return f"--preset {preset}"
     if is_shipped(config.environment):
         return f"--preset {preset}" if preset and is_plain_network else ""
-    is_bounded = isinstance(spec.actions, Box) and spec.actions.is_bounded
-    return _FOR_SIMULATORS if is_bounded and is_plain_network else "--algorithm ppo"
+    return f"--preset {preset}" if preset == CONTINUOUS_PRESET and is_plain_network else "--algorithm ppo"
 
 
 def advice_on_algorithm(config: Config, option: str) -> list[str]:
     """Returns a line that recommends the sample-efficient CLI ``option``, unless the user has chosen an algorithm."""
-    is_on_policy = not isinstance(config.algorithm, ReplaySettings)
-    if config.preset == CONTINUOUS_PRESET and is_on_policy and option == _FOR_SIMULATORS:
-        return [f"the preset {config.preset} needs many env_steps. If they are expensive, add {option}"]
     if "name" in config.algorithm.model_fields_set or not option:
         return []
     return [f"the default, a2c, needs many env_steps. If they are expensive, add {option}"]

@@ -1,7 +1,6 @@
 """Prepares a node before it writes or connects, so that invalid input fails early."""
 
 import logging
-import os
 import platform
 import time
 from collections import deque
@@ -53,6 +52,7 @@ from zpala.system.memory import MemoryLimitCheck, free_bytes, total_bytes
 from zpala.system.process_count import initial_process_count
 from zpala.system.process_tuning import prepare_process, share_of_cores
 from zpala.system.slurm_allocation import allocated_cores, lacks_gpu
+from zpala.system.torch_env_vars import idle_threads_sleep
 from zpala.system.wait_notices import waiting_for
 from zpala.transport.keys import SecretKey, secret_keys
 from zpala.transport.rank_claim import LocalMachine, RankClaim, claim_rank
@@ -122,9 +122,8 @@ class NodeSetup:
         self.device = self._device_choice.device
         self._workload = Workload(config, self.spec, self.preflight.workers, self.preflight.simulator)
         self.plan = plan_node(self._workload, cores, nodes, self.host.num_envs, has_gpu=self.device.type == "cuda")
-        # Several threads of PyTorch help only if idle ones sleep; see ``prepare_import``. With a GPU, it needs none.
-        threads_sleep = os.environ.get("OMP_WAIT_POLICY", "").upper() == "PASSIVE"
-        if config.node.threads == "auto" and self.device.type == "cpu" and not threads_sleep:
+        # With a GPU, only the emulators use the threads.
+        if config.node.threads == "auto" and self.device.type == "cpu" and not idle_threads_sleep():
             self.plan = self.plan._replace(threads=1)
         self.run_config = config.with_workers(self.plan.workers)
         self.config = self.run_config.with_num_envs(self.plan.environments)  # the settings of this node
