@@ -2,8 +2,10 @@
 
 import os
 import signal
+import threading
 import warnings
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -111,3 +113,21 @@ def test_a_module_finds_its_files_from_the_folder_that_it_changed_to(
     for _ in range(2):
         started(f"{module}:make", 2, seeds=[1, 2]).close()
         assert Path.cwd() == before
+
+
+def test_the_seed_of_a_network_that_another_thread_builds_is_not_restored() -> None:
+    before = torch.get_rng_state()
+    has_entered, is_built = threading.Event(), threading.Event()
+
+    def evaluate() -> None:
+        with global_state.preserved_random_states:
+            has_entered.set()
+            is_built.wait()
+
+    with ThreadPoolExecutor() as pool:
+        with global_state.network_lock, torch.random.fork_rng(devices=[]):
+            torch.manual_seed(12345)
+            pool.submit(evaluate)
+            has_entered.wait(0.1)
+        is_built.set()
+    assert torch.equal(torch.get_rng_state(), before)

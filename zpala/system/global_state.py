@@ -96,16 +96,18 @@ def _default_device() -> torch.device:
 
 
 class _RandomStates:
-    """Restores the global random generators of Python, NumPy and PyTorch when the last thread leaves its block."""
+    """Restores the global random generators of Python, NumPy and PyTorch when the last thread leaves its block.
+
+    It waits while a network is built, because PyTorch's generator then has a temporary state.
+    """
 
     def __init__(self) -> None:
-        self._lock = ForkSafeLock()
         self._threads = 0
 
     def __enter__(self) -> None:
         import torch
 
-        with self._lock:
+        with network_lock:
             if not self._threads:
                 self._states = random.getstate(), np.random.get_state(legacy=False), torch.get_rng_state()
             self._threads += 1
@@ -113,7 +115,7 @@ class _RandomStates:
     def __exit__(self, *exception: object) -> None:
         import torch
 
-        with self._lock:
+        with network_lock:
             self._threads -= 1
             if not self._threads:
                 random.setstate(self._states[0])
