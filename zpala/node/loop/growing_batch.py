@@ -30,6 +30,7 @@ def learning_rate_factor(nodes: int, environment_share: float, exchanges: float)
     ``nodes`` counts the live nodes, and this node steps the fraction ``environment_share`` of ``num_envs``. The result
     is below 1 if the live nodes together have far fewer environments than ``num_envs``.
     """
-    batch_share = min(math.sqrt(nodes) * environment_share, 1.0)  # of the batch that the rule gives these nodes
+    # The live nodes have this share of the batch that the rule gives them.
+    batch_share = min(math.sqrt(nodes) * environment_share, 1.0)
     limit = max(1.0, FACTOR_AT_ONE_EXCHANGE * math.sqrt(exchanges))
     return min(nodes * math.sqrt(batch_share), limit)
