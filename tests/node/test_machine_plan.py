@@ -23,7 +23,7 @@ from zpala.node.setup.machine_plan import (
     plan_machine,
     plan_node,
 )
-from zpala.node.setup.plan_messages import describe_idle_cores
+from zpala.node.setup.plan_messages import describe_cost, describe_idle_cores
 from zpala.runs.directory import ResumeMode
 from zpala.runs.manifest import make_manifest
 
@@ -77,7 +77,8 @@ spec_of = cache(environment_spec)  # Loading a game takes much longer than a cas
 
 def workload_of(task: str, settings: dict[str, Any] | None = None) -> Workload:
     own_settings, workers, simulator = TASKS[task]
-    config = load_config(None, {**own_settings, **(settings or {})})
+    budget = {} if "run.time" in (settings or {}) else {"run.total_env_steps": 10_000_000}
+    config = load_config(None, {**budget, **own_settings, **(settings or {})})
     return Workload(config, spec_of(config.environment.id), workers, simulator)
 
 
@@ -116,6 +117,42 @@ def test_sixteen_nodes_of_pala_play_four_games_each() -> None:
     assert plan_of(workload_of("breakout")).node.environments == 4
 
 
+@pytest.mark.parametrize(
+    ("task", "settings", "nodes"),
+    [
+        ("breakout", {"run.total_env_steps": 1_000_000}, 1),
+        ("breakout", {"run.total_env_steps": 2_500_000}, 4),
+        ("breakout", {"run.total_env_steps": 2_500_000, "run.time": "1h"}, 4),
+        ("breakout", {"run.total_env_steps": 100_000, "preset": "gala"}, 4),
+        ("a2c, 1 ms", {"run.total_env_steps": 100_000}, 4),
+    ],
+)
+def test_a_budget_in_steps_limits_the_nodes_and_more_get_their_cost(task, settings, nodes):
+    workload = workload_of(task, settings)
+    machine = Machine(16, 0, 64 * GB)
+    learning = learning_on(machine, workload)
+    assert plan_machine(machine, workload, learning).nodes == nodes
+    assert not describe_cost(nodes, workload, learning)
+    assert "--total-env-steps 5000000" in describe_cost(8, workload, learning)[0]
+
+
+@pytest.mark.parametrize(
+    ("task", "settings"),
+    [("breakout", {"run.time": "10m"}), ("breakout", {"run.target_return": 100}), ("ppo, computes", {})],
+)
+def test_nodes_have_no_cost_in_steps_with_a_time_a_target_or_a_shared_batch(task, settings):
+    workload = workload_of(task, settings)
+    assert not describe_cost(32, workload, learning_on(LARGE, workload))
+
+
+def test_a_budget_in_steps_that_leaves_a_few_cores_idle_names_the_alternatives():
+    workload = workload_of("breakout", {"run.total_env_steps": 2_500_000})
+    machine = Machine(16, 0, 64 * GB)
+    plan = plan_of(workload, machine)
+    (line,) = describe_idle_cores(plan, plan, machine, workload, "")
+    assert all(words in line for words in ("4 of 16 cores", "--time", " -n"))
+
+
 def test_a_short_time_gets_fewer_nodes_than_a_long_one() -> None:
     short, long = (plan_of(workload_of("a2c, 1 ms", {"run.time": time})) for time in ("5s", "1h"))
     assert short.nodes < long.nodes
@@ -137,7 +174,6 @@ def test_a_step_of_a_millisecond_gets_half_of_the_cores(algorithm: str, budget: 
         ("ppo, 1 ms", {"network.hidden_sizes": [1024, 1024]}, 1, "update"),
         ("ppo, computes", {}, 4, "--num-envs"),
         ("a2c, cartpole", {}, 16, "16 nodes"),
-        ("a2c, cartpole", {"run.total_env_steps": 300_000}, 4, "--total-env-steps"),
         ("a2c, cartpole", {"run.deterministic": True}, 1, "deterministic"),
         ("a2c, cartpole", {"gossip.enabled": False}, 1, "gossip.enabled"),
         ("dqn, atari", {"algorithm.capacity": 2_000_000}, 4, "memory"),

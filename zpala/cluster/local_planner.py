@@ -12,7 +12,7 @@ from zpala.errors import ConfigError
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.machine_facts import device_for, learning_of, this_machine
 from zpala.node.setup.machine_plan import FEW_NODES, Learning, Machine, Workload, plan_machine
-from zpala.node.setup.plan_messages import describe_idle_cores, describe_plan
+from zpala.node.setup.plan_messages import describe_cost, describe_idle_cores, describe_plan
 from zpala.system.device_choice import working_gpus
 from zpala.system.global_state import torch_threads
 from zpala.transport.topology_files import load_topology
@@ -38,10 +38,11 @@ class LocalPlanner:
     def allowed_nodes(self, planned: int) -> int:
         return _allowed_nodes(self.workload.config, planned)
 
-    def describe_share(self, nodes: int, cores_per_node: int) -> str:
-        """Returns the line of the plan for a run that has only a share of this machine."""
+    def describe_share(self, nodes: int, cores_per_node: int) -> list[str]:
+        """Returns the lines of the plan for a run that has only a share of this machine."""
         share = self.machine._replace(cores=min(self.machine.cores, nodes * cores_per_node))
-        return describe_plan(plan_machine(share, self.workload, self.learning, nodes), share, self.workload)
+        plan = plan_machine(share, self.workload, self.learning, nodes)
+        return [describe_plan(plan, share, self.workload), *describe_cost(nodes, self.workload, self.learning)]
 
     def describe(self, nodes: int) -> list[str]:
         """Returns the lines that tell the user how ``nodes`` nodes will use this machine."""
@@ -50,7 +51,8 @@ class LocalPlanner:
         allowed = self.default_nodes()
         advice = f"To use more, give -n {allowed} (in Python, nodes={allowed})" if allowed > nodes else ""
         idle = describe_idle_cores(plan, default, self.machine, self.workload, advice)
-        return [describe_plan(plan, self.machine, self.workload), *idle]
+        cost = describe_cost(nodes, self.workload, self.learning)
+        return [describe_plan(plan, self.machine, self.workload), *idle, *cost]
 
 
 def nodes_on_ray(config: Config, preflight: PreflightResult | None, cpus: int, gpus: float) -> int:

@@ -47,7 +47,7 @@ def describe_groups(groups: Sequence[Group], plan: StudyPlan | None, display: St
         lines = [f"{config.algorithm.label}, {preset}, {describe_budget(config.run.budget)}", *group.launcher.facts]
         if plan is not None:
             share = group.launcher.planner.describe_share(group.runs[0].nodes, plan.cores_per_node)
-            lines = [share.replace(PLAN_PREFIX, "each run: "), *lines]
+            lines = [*(line.replace(PLAN_PREFIX, "each run: ") for line in share), *lines]
         for line in lines:
             sources.setdefault(line, []).append(group.runs[0])
     firsts = [group.runs[0] for group in groups]

@@ -2,6 +2,7 @@
 
 The plan aims at the shortest time to a return. In a node, acting, simulating and learning take turns, so many small
 nodes use the cores better than a large one. Only with a GPU can they overlap, and one node then takes many cores.
+Many nodes learn less from each step, so a budget in env_steps limits their number.
 The thresholds are coarse, so that the same command gives the same plan.
 The functions only calculate; ``machine_facts.py`` gathers their arguments.
 """
@@ -31,7 +32,8 @@ GAMES_MAX = 64  # More games make the policy lag further and start later, while 
 GROUP_GAMES = 32  # Each step of a group costs the node's only Python thread the same time, so groups are large.
 GAME_BYTES = 3_300_000
 CUDA_BYTES = 2_000_000_000  # the main memory that CUDA's libraries take in each node
-ENV_STEPS_PER_NODE = 50_000  # With a smaller share of the budget, a node makes too few updates.
+BUDGET_PER_NODE = 625_000  # With fewer env_steps each, nodes end far below the return of one node on Breakout.
+SMALL_BUDGET = "more nodes would learn less from this budget. To use all cores, give --time instead, or -n"
 SECONDS_PER_NODE = 10.0  # A coarse limit for a budget in time, because many nodes take longer to start and to agree.
 # From this duration of a step, workers are faster than the node itself, if they have ``WORKERS_MIN`` cores.
 WORKER_STEP_S = 0.0005
@@ -163,6 +165,17 @@ def busy_cores(plan: MachinePlan, machine: Machine, workload: Workload) -> int:
     return min(machine.cores, plan.nodes * max(threads, simulating))
 
 
+def nodes_for_budget(workload: Workload, learning: Learning) -> int | None:
+    """Returns the most nodes that learn nearly as much from the run's env_steps as one, or None for any number."""
+    config = workload.config
+    env_steps = config.run.budget.env_steps
+    if env_steps is None or learning.strategy is not OwnRollouts:  # Nodes that share steps make one node's updates.
+        return None
+    # A few nodes divide the slow simulators of one, so they keep its batch.
+    least = FEW_NODES if _is_slow(workload) or _has_fixed_rate(config) else 1
+    return max(least, env_steps // BUDGET_PER_NODE)
+
+
 def _nodes_for_cores(cores: int, workload: Workload) -> int:
     config, spec, workers, simulator = workload
     settings = config.environment
@@ -176,8 +189,9 @@ def _nodes_for_cores(cores: int, workload: Workload) -> int:
     if simulator.can_share:
         workers = min(workers, WORKERS_PER_NODE)
     may_wait = _is_slow(workload) and not simulator.computes
-    has_fixed_rate = _has_small_batches(config) and not scales_with_nodes(config)  # The preset gala's is for four.
-    return FEW_NODES if may_wait or has_fixed_rate else max(1, cores // max(threads, min(workers, environments)))
+    if may_wait or _has_fixed_rate(config):
+        return FEW_NODES
+    return max(1, cores // max(threads, min(workers, environments)))
 
 
 def _limits(machine: Machine, workload: Workload, learning: Learning) -> list[tuple[int, str]]:
@@ -207,14 +221,12 @@ def _limits(machine: Machine, workload: Workload, learning: Learning) -> list[tu
         limits.append((machine.gpus, "each GPU has one node"))
     elif machine.gpus:
         limits.append((NODES_PER_GPU * machine.gpus, f"a GPU serves {NODES_PER_GPU} nodes. Compare with --device cpu"))
-    least = FEW_NODES if _is_slow(workload) else 1
     limits.append((NODES_MAX, f"more than {NODES_MAX} nodes gain little"))
-    budget = config.run.budget
-    if budget.env_steps is not None:
-        by_steps = _power_of_two(budget.env_steps // ENV_STEPS_PER_NODE)
-        limits.append((max(by_steps, least), "the budget (--total-env-steps) is too small for more nodes"))
-    if budget.time_s is not None:
-        by_time = _power_of_two(int(budget.time_s / SECONDS_PER_NODE))
+    if by_steps := nodes_for_budget(workload, learning):
+        limits.append((by_steps, SMALL_BUDGET))
+    if (time_s := config.run.budget.time_s) is not None:
+        least = FEW_NODES if _is_slow(workload) else 1
+        by_time = _power_of_two(int(time_s / SECONDS_PER_NODE))
         limits.append((max(by_time, least), "the budget (--time) is too short for more nodes"))
     return limits
 
@@ -266,6 +278,11 @@ def _is_slow(workload: Workload) -> bool:
 def _has_small_batches(config: Config) -> bool:
     """Returns whether an update is one optimiser step on one short rollout, which many threads can't divide."""
     return find_algorithm(config.algorithm.name).CAPABILITIES.one_step
+
+
+def _has_fixed_rate(config: Config) -> bool:
+    """Returns whether the learning rate suits only one number of nodes, as that of the preset gala suits four."""
+    return _has_small_batches(config) and not scales_with_nodes(config)
 
 
 def _power_of_two(number: int) -> int:

@@ -31,8 +31,8 @@ from zpala.node.setup.ignored_settings import (
     warn_of_ignored_settings,
 )
 from zpala.node.setup.machine_facts import device_for, learning_of, this_machine
-from zpala.node.setup.machine_plan import NODES_MAX, MachinePlan, Workload, plan_machine, plan_node
-from zpala.node.setup.plan_messages import describe_idle_cores, describe_plan
+from zpala.node.setup.machine_plan import NODES_MAX, MachinePlan, Workload, nodes_for_budget, plan_machine, plan_node
+from zpala.node.setup.plan_messages import describe_cost, describe_idle_cores, describe_plan
 from zpala.node.setup.preflight import check_environment, inherited_preflights
 from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
 from zpala.node.setup.run_choice import Invocation, choose_run, known_nodes, starts_anew
@@ -191,13 +191,13 @@ class NodeSetup:
             where = f"{platform.node()} ({', '.join(host.addresses)}), port {host.port}"
         text = "%s: %s, %s, %s, %d thread(s), in %s"
         _log.info(text, host.name, where, self.spec.id, self.device, self.plan.threads, self.run)
-        idle_cores: list[str] = []
+        advice: list[str] = []
         if self._is_first_here and read_facts(self.run).launcher is not LaunchMethod.LOCAL:  # That launcher prints it.
-            plan, *idle_cores = self._describe_plan()
+            plan, *advice = self._describe_plan()
             _log.info("%s", plan)
         if self._device_choice.has_failed:
             _log.warning("training on the CPU, because %s", self._device_choice.why_no_gpu)
-        notes = [*idle_cores, *self._notes()]
+        notes = [*advice, *self._notes()]
         shown = TERMINAL_NOTES if is_first_start else 0
         for line in notes[:shown]:
             _log.info("%s", line)
@@ -270,7 +270,7 @@ class NodeSetup:
         )
 
     def _describe_plan(self) -> list[str]:
-        """Returns the line of the machine's plan, followed by any advice on idle cores."""
+        """Returns the line of the machine's plan, followed by any advice on idle cores and on the budget."""
         machine = this_machine(self.requested, torch.cuda.device_count() if self.device.type == "cuda" else 0)
         plan = MachinePlan(self._nodes_on_cores, self.plan, "")
         line = describe_plan(plan, machine, self._workload)
@@ -280,10 +280,12 @@ class NodeSetup:
         default = plan_machine(machine, self._workload, learning)
         # Nodes that share their steps all make the whole update, so those on other machines count, too.
         has_enough = learning.strategy is not OwnRollouts and len(self.peers.hosts) >= default.nodes
-        # If all machines follow the advice, the run has at most ``NODES_MAX`` nodes.
-        nodes = min(default.nodes, NODES_MAX * plan.nodes // len(self.peers.hosts))
+        # If all machines follow the advice, the run has at most this many nodes.
+        most = min(NODES_MAX, nodes_for_budget(self._workload, learning) or NODES_MAX)
+        nodes = min(default.nodes, most * plan.nodes // len(self.peers.hosts))
         advice = "" if has_enough or nodes <= plan.nodes else self._how_to_get(nodes, machine.cores)
-        return [line, *describe_idle_cores(plan, default, machine, self._workload, advice)]
+        idle = describe_idle_cores(plan, default, machine, self._workload, advice)
+        return [line, *idle, *describe_cost(len(self.peers.hosts), self._workload, learning)]
 
     def _how_to_get(self, nodes: int, cores: int) -> str:
         """Returns the instruction for running ``nodes`` nodes on the ``cores`` cores of this machine or allocation."""

@@ -1,7 +1,16 @@
 """Describes a machine's plan to the user."""
 
 from zpala.config.task_preset import describe_preset, preset_for
-from zpala.node.setup.machine_plan import Machine, MachinePlan, Workload, busy_cores
+from zpala.node.setup.machine_plan import (
+    BUDGET_PER_NODE,
+    SMALL_BUDGET,
+    Learning,
+    Machine,
+    MachinePlan,
+    Workload,
+    busy_cores,
+    nodes_for_budget,
+)
 
 PLAN_PREFIX = "plan: "  # ``zpala launch`` shows the log lines of its nodes that begin like this.
 TIMES = " \N{MULTIPLICATION SIGN} "
@@ -22,9 +31,13 @@ def describe_plan(plan: MachinePlan, machine: Machine, workload: Workload) -> st
 def describe_idle_cores(
     plan: MachinePlan, default: MachinePlan, machine: Machine, workload: Workload, how_to_add: str
 ) -> list[str]:
-    """Returns a line with advice if ``plan`` leaves most cores idle. ``how_to_add`` says how to get the ``default``."""
+    """Returns a line with advice if ``plan`` leaves most cores idle, or if the budget in env_steps leaves any idle.
+
+    ``how_to_add`` says how to get the ``default``.
+    """
     busy = busy_cores(plan, machine, workload)
-    if 2 * busy >= machine.cores:
+    is_budget_small = default.nodes == plan.nodes and default.limit == SMALL_BUDGET
+    if busy >= (machine.cores if is_budget_small else machine.cores / 2):
         return []
     line = f"{PLAN_PREFIX}about {machine.cores - busy} of {machine.cores} cores will be idle"
     if default.nodes > plan.nodes and busy_cores(default, machine, workload) > busy and how_to_add:
@@ -32,6 +45,15 @@ def describe_idle_cores(
     if default.nodes == plan.nodes and default.limit:
         return [f"{line}, because {default.limit}"]
     return [line]
+
+
+def describe_cost(nodes: int, workload: Workload, learning: Learning) -> list[str]:
+    """Returns a line on the cost of a run's ``nodes`` if its budget suits fewer, unless it ends at a target."""
+    suited = nodes_for_budget(workload, learning)
+    if suited is None or nodes <= suited or workload.config.run.targets:
+        return []
+    cost = f"{nodes} nodes may need twice the env_steps of one for the same return, so this budget suits only {suited}"
+    return [f"{PLAN_PREFIX}{cost}. For {nodes}, give --total-env-steps {nodes * BUDGET_PER_NODE}, or --time instead"]
 
 
 def _count(number: int, noun: str) -> str:
