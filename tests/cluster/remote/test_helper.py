@@ -48,4 +48,4 @@ def test_a_node_limits_its_output_without_a_helper(tmp_path):
         command = [sys.executable, "-c", DETACHED_NODE, tmp_path / messages.HOSTS]
         root = Path(__file__).parents[3]
         subprocess.run(command, input=b"\n", stderr=file, cwd=root, start_new_session=True, check=True)
-    assert output.read_text().splitlines()[-1] == LAST_LINE
+    assert output.read_text().endswith(f"{LAST_LINE}\n")
