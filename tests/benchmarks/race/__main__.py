@@ -1,9 +1,9 @@
-"""Races zpala against stable-baselines3, RLlib and Sample Factory: what does each learn on two cores in 15 minutes?
+"""Races zpala against stable-baselines3, RLlib and Sample Factory on two cores: 3 minutes against their 15.
 
     python -m tests.benchmarks.race                     # both games; it continues where it has stopped
     python -m tests.benchmarks.race --games Breakout
 
-It needs Linux and two idle cores, for about two hours per game. It installs the other libraries into
+It needs Linux and two idle cores, for about 90 minutes per game. It installs the other libraries into
 ~/.cache/zpala-race, which takes 18 GB with a CUDA build of PyTorch. They are made for GPUs, and get none here.
 
 Each contestant runs alone, and its clock starts before its first process. zpala has its defaults and --time. The
@@ -13,7 +13,7 @@ takes up to about 10 s.
 
 All play with sticky actions (0.25), a frame skip of 4 and the minimal action set. A game ends after 30 minutes of play,
 or after 5 without a reward or a lost life. Each library keeps its own preprocessing. After the clock has stopped, each
-final policy plays new whole games with sampled actions, and so do snapshots of zpala.
+final policy plays new whole games with sampled actions.
 """
 
 import argparse
@@ -163,8 +163,9 @@ class Race:
 
     def run(self, name: str, python: Path, layout: Mapping[str, int], seed: int) -> None:
         print(f"{self.game}, {name}: run with seed {seed} and {layout}", flush=True)
-        with self.start(name, python, layout, seed, self.options.seconds) as job:
-            job.wait_until((job.folder / RESULT).exists, self.options.seconds + EVALUATION_LIMIT_S)
+        limit_s = self.options.seconds * CONTESTANTS[name].time_share
+        with self.start(name, python, layout, seed, limit_s) as job:
+            job.wait_until((job.folder / RESULT).exists, limit_s + EVALUATION_LIMIT_S)
             result = json.loads((job.folder / RESULT).read_text(encoding="utf-8"))
             updates = job.update_times()
             if not updates:
@@ -191,7 +192,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--games", nargs="+", default=["Breakout", "KungFuMaster"], metavar="GAME")
     parser.add_argument("--contestants", nargs="+", choices=CONTESTANTS, default=list(CONTESTANTS))
-    parser.add_argument("--seconds", type=float, default=900.0, help="duration of a run (default: 900)")
+    parser.add_argument("--seconds", type=float, default=900.0, help="duration of a peer's run (default: 900)")
     parser.add_argument("--trial-seconds", type=float, default=30.0, help="shortest timing of a layout (default: 30)")
     parser.add_argument("--episodes", type=int, default=30, help="number of games of a final policy (default: 30)")
     parser.add_argument(

@@ -35,13 +35,14 @@ class Contestant(NamedTuple):
     """A learner, which the program ``with_LIBRARY.py`` runs.
 
     ``layouts`` are the numbers of processes and threads among which the speed trial chooses. All of a contestant's
-    layouts have the same number of games and the same batch.
+    layouts have the same number of games and the same batch. It gets the fraction ``time_share`` of the race's time.
     """
 
     title: str
     library: str
     layouts: Sequence[Mapping[str, int]]
     seeds: Sequence[int] = (1,)
+    time_share: float = 1.0
 
 
 def sb3_layouts(games: int) -> list[dict[str, int]]:
@@ -51,7 +52,7 @@ def sb3_layouts(games: int) -> list[dict[str, int]]:
 
 CONTESTANTS = {
     # zpala plans its own layout. Its trial only fills the caches of files and bytecode, as those of the others do.
-    "zpala": Contestant("zpala", "zpala", [{}], seeds=(1, 2)),
+    "zpala": Contestant("zpala", "zpala", [{}], seeds=(6001, 6002, 6003), time_share=0.2),
     "sb3-ppo": Contestant("stable-baselines3 PPO", "sb3", sb3_layouts(8)),
     "sb3-a2c": Contestant("stable-baselines3 A2C", "sb3", sb3_layouts(16)),
     "rllib": Contestant(

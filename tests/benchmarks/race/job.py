@@ -45,11 +45,11 @@ class Job:
     def note_game(self, return_: float) -> None:
         append_result(Path(self.folder, GAMES), {"seconds": self.seconds(), "return": return_})
 
-    def report(self, package: str, env_steps: int, evaluation: Sequence[float], **more: object) -> None:
+    def report(self, package: str, env_steps: int, evaluation: Sequence[float]) -> None:
         """Writes the returns of the final policy atomically, because the race ends the run when it sees the file."""
         names = (package, "torch", "ale-py", "gymnasium", "numpy")
         versions = {name: importlib.metadata.version(name) for name in names} | {"python": platform.python_version()}
-        result = {"versions": versions, "env_steps": env_steps, "evaluation": evaluation, **more}
+        result = {"versions": versions, "env_steps": env_steps, "evaluation": evaluation}
         unfinished = Path(self.folder, "result.tmp")
         unfinished.write_text(json.dumps(result), encoding="utf-8")
         unfinished.replace(Path(self.folder, RESULT))

@@ -37,33 +37,8 @@ def best_peer_return(results: Sequence[Result], game: str) -> float | None:
     return fmean(best) if fmean(best) - fmean(random) > CLEAR_ERRORS * error else None
 
 
-def evaluations(run: Result) -> list[tuple[float, float]]:
-    """Returns the seconds and the mean evaluation return of each snapshot, and then of the final policy."""
-    return [(policy["seconds"], fmean(policy["evaluation"])) for policy in (*run.get("snapshots", ()), run)]
-
-
-def seconds_to_reach(run: Result, level: float) -> float | None:
-    """Returns the time of the first policy that reaches ``level``, if the next one, unless there is none, does too.
-
-    Without the second condition, the luckiest of many noisy evaluations would count.
-    """
-    points = evaluations(run)
-    for index, (seconds, _) in enumerate(points):
-        if all(mean >= level for _, mean in points[index : index + 2]):
-            return seconds
-    return None
-
-
-def times_sooner(results: Sequence[Result], game: str) -> str:
-    """Returns for each run of zpala how many times sooner than the best peer it reaches that peer's final return."""
-    level = best_peer_return(results, game)
-    if level is None:
-        return "no peer is clearly above random play"
-    cells = []
-    for run in select(results, kind="run", game=game, contestant="zpala"):
-        seconds = seconds_to_reach(run, level)
-        cells.append("not reached" if seconds is None else f"{run['limit_s'] / seconds:.1f}")
-    return ", ".join(cells)
+def mean_of_zpala(results: Sequence[Result], game: str) -> float:
+    return fmean(fmean(run["evaluation"]) for run in select(results, kind="run", game=game, contestant="zpala"))
 
 
 def table(results: Sequence[Result]) -> str:
@@ -74,17 +49,20 @@ def table(results: Sequence[Result]) -> str:
         runs_of_games = (select(results, game=game, **fields) for game in games)
         return [", ".join(return_text(run["evaluation"]) for run in runs) or "no run" for runs in runs_of_games]
 
-    rows = [[contestant.title, *returns(kind="run", contestant=name)] for name, contestant in CONTESTANTS.items()]
-    rows.append(["random play", *returns(kind="random")])
-    rows.append(["zpala: times sooner", *(times_sooner(results, game) for game in games)])
-    return markdown_table(["final return", *games], rows)
+    minutes = results[0]["limit_s"] / 60
+    rows = [
+        [contestant.title, f"{minutes * contestant.time_share:g}", *returns(kind="run", contestant=name)]
+        for name, contestant in CONTESTANTS.items()
+    ]
+    rows.append(["random play", "", *returns(kind="random")])
+    return markdown_table(["learner", "minutes", *games], rows)
 
 
 def training_curve(run: Result) -> list[tuple[float, float]]:
     """Returns the mean time in seconds and the mean return of the games that have ended in each part of the run."""
     parts = defaultdict(list)
     for seconds, return_ in run["games"]:
-        parts[min(int(CURVE_POINTS * seconds / run["limit_s"]), CURVE_POINTS - 1)].append((seconds, return_))
+        parts[min(int(CURVE_POINTS * seconds / run["seconds"]), CURVE_POINTS - 1)].append((seconds, return_))
     return [
         (fmean(seconds for seconds, _ in games), fmean(return_ for _, return_ in games))
         for _, games in sorted(parts.items())
@@ -110,7 +88,7 @@ def draw(results: Sequence[Result], picture: Path) -> None:
         for name, colour in colours.items():
             if runs := select(results, kind="run", game=game, contestant=name):
                 draw_band(axes, [in_minutes(training_curve(run)) for run in runs], colour, name)
-                dots = [point for run in runs for point in in_minutes(evaluations(run))]
+                dots = in_minutes([(run["seconds"], fmean(run["evaluation"])) for run in runs])
                 axes.plot(*zip(*dots, strict=True), "o", color=colour, markersize=4)
         if (level := best_peer_return(results, game)) is not None:
             axes.axhline(level, color="grey", linestyle=":")
