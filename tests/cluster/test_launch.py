@@ -186,7 +186,8 @@ def test_a_new_run_gets_the_planned_nodes_that_its_topology_allows(
     Path("pair.edges").write_text("0 1\n")
     configure(tmp_path, n0=0, n1=0, n2=0, n3=0)
     with redirect_stdout(io.StringIO()) as output:
-        run, _ = launch(load_config(None, {"run.directory": "run", "gossip.topology": topology}), nodes=None)
+        settings = {"run.directory": "run", "run.time": "1h", "gossip.topology": topology}
+        run, _ = launch(load_config(None, settings), nodes=None)
     assert directory.read_facts(run).nodes == nodes
     assert re.search(rf"^plan: {nodes} nodes .* on {cores} cores$", output.getvalue(), re.MULTILINE)
 

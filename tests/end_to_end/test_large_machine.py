@@ -12,6 +12,7 @@ from tests.ports import free_ports
 from zpala.errors import ExitCode
 
 pytestmark = pytest.mark.slow
+LONG = ("--total-env-steps", "100M")  # This budget doesn't limit the nodes.
 
 
 def on_cores(processes: Processes, folder: Path, cores: int, *arguments: object) -> Process:
@@ -25,7 +26,7 @@ def on_cores(processes: Processes, folder: Path, cores: int, *arguments: object)
 def test_a_lone_node_names_the_range_of_ports_for_its_machine(processes: Processes, tmp_path: Path) -> None:
     (port,) = free_ports(1)
     (tmp_path / "hosts.txt").write_text(f"127.0.0.1:{port}-{port}\n")
-    node = on_cores(processes, tmp_path, 3, "node", "--peers", "hosts.txt", *SMALL, "--target-return", 1)
+    node = on_cores(processes, tmp_path, 3, "node", "--peers", "hosts.txt", *SMALL, *LONG, "--target-return", 1)
     assert node.end() == ExitCode.FINISHED, node.text
     assert node.text.count(f"write 127.0.0.1:{port}-{port + 2} ") == 1, node.text
 
@@ -56,6 +57,6 @@ def test_the_advice_keeps_a_run_of_several_machines_within_sixteen_nodes(process
     others = "".join(f"machine{number}.invalid:5670\n" for number in range(3))
     (tmp_path / "hosts.txt").write_text(f"localhost:{port}\n{others}")
     options = ("--name", f"localhost:{port}", "--insecure", "--wait-for", 1, "--target-return", 1)
-    node = on_cores(processes, tmp_path, 32, "node", "--peers", "hosts.txt", *SMALL, *options)
+    node = on_cores(processes, tmp_path, 32, "node", "--peers", "hosts.txt", *SMALL, *LONG, *options)
     assert node.end() == ExitCode.FINISHED, node.text
     assert f"write localhost:{port}-{port + 3} " in node.text
