@@ -12,7 +12,7 @@ INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c c
 # Containers often forbid compiled files: each of the many processes would compile zpala again.
 PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/pytest --dist loadfile --no-loadscope-reorder
 
-.PHONY: demo test test-all test-gpu release-check lint format docs bench clean
+.PHONY: demo test test-slow test-all test-gpu release-check lint format docs bench clean
 
 demo: $(STAMP)
 	$(BIN)/zpala launch examples/cartpole.toml -n $(NODES) --target-return 475 $(RUN_OPTIONS)
@@ -21,11 +21,15 @@ demo: $(STAMP)
 test: $(CHECKS)
 	$(PYTEST) -n 2 -m 'not slow'
 
-# Also the other tests with processes, the examples, learning, the simulator's mutants, and the wheel.
+# The other tests with processes, the examples, learning, and the wheel.
 # Three workers on two cores, since many of these tests wait for real processes.
-test-all: test
-	$(PYTEST) -n 3 -m slow
+test-slow: $(CHECKS)
+	$(PYTEST) -n 3 -m 'slow and not exhaustive'
 	$(BIN)/python -m tests.release.wheel
+
+# Also every pair of features, the simulators' mutants, and the rarer faults of real clusters.
+test-all: test test-slow
+	$(PYTEST) -n 3 -m exhaustive
 
 # The checks that need a real GPU, a node's speed on it, and its time to learn Pong. It writes build/gpu.json.
 test-gpu: $(CHECKS)

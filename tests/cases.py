@@ -1,4 +1,4 @@
-"""Divides the cases of a parametrised test between ``make test`` and ``make test-all``."""
+"""Divides the cases of a parametrised test between ``make test`` and ``make test-slow``."""
 
 from collections.abc import Collection
 

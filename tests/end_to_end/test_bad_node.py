@@ -24,7 +24,9 @@ def newest(node: Path, key: str) -> float:
     return [float(row[key]) for row in read_rows(node / "metrics.jsonl") if key in row][-1]
 
 
-@pytest.mark.parametrize("algorithm", ["a2c", "ppo", "dqn", "sac"])
+@pytest.mark.parametrize(
+    "algorithm", ["a2c", *(pytest.param(name, marks=pytest.mark.exhaustive) for name in ("ppo", "dqn", "sac"))]
+)
 def test_all_nodes_learn_from_a_discovery_and_its_finder_keeps_averaging(processes: Processes, algorithm: str) -> None:
     command = ("node", "--peers", processes.hosts(4), "--run-dir", "run", "--env", f"{MODULE}:Dock")
     options = (

@@ -268,6 +268,7 @@ def test_the_rows_cover_every_pair() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("row", ROWS, ids=str)
 def test_each_feature_works_beside_the_others(row: Row, processes: Processes) -> None:
     run = TracedRun(row, processes)

@@ -225,6 +225,7 @@ def test_a_run_survives_its_launcher_the_link_a_node_and_a_machine(tmp_path: Pat
     survive_everything(tmp_path, processes, cut_s=0.0)
 
 
+@pytest.mark.exhaustive
 def test_a_detached_run_of_a_script_in_containers_is_stopped_and_gets_its_missing_machine(
     tmp_path: Path, processes: Processes
 ) -> None:
@@ -336,6 +337,7 @@ def test_machines_with_their_own_users_pythons_and_modules(
         assert launcher.text.count("old solver") == 1, launcher.text
 
 
+@pytest.mark.exhaustive
 def test_a_controller_and_earlier_steps_reach_the_machines(tmp_path: Path, processes: Processes) -> None:
     with site(tmp_path, 2) as place:
         place.boot()
@@ -348,6 +350,7 @@ def test_a_controller_and_earlier_steps_reach_the_machines(tmp_path: Path, proce
             assert f"from 64 env_steps of {desk.folder}/old" in (desk.run / "nodes" / name / "log.txt").read_text()
 
 
+@pytest.mark.exhaustive
 def test_the_problems_of_all_machines_are_reported_together(tmp_path: Path, processes: Processes) -> None:
     with site(tmp_path, 9) as place:
         password, changed, bare, other, hanging, taken, full, walled, lacking = place.machines

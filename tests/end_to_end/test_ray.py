@@ -242,13 +242,14 @@ def test_the_default_number_of_nodes_is_planned_for_the_machines(tmp_path: Path)
         head.wait_for_ray()
         with Workers(head, tmp_path) as workers:
             workers.add(cpus=5)
-            command = (*ZPALA, "launch", "--ray", "--dry-run")
+            command = (*ZPALA, "launch", "--ray", "--dry-run", "--total-env-steps", "10M")
             assert "plan: 8 node(s) on Ray" in head.output(*command)
             assert "plan: 3 node(s) on Ray" in head.output(*command, "--cpus", 2), "a node can't span machines"
             assert "plan: 4 node(s) on Ray" in head.output(*command, "--algorithm", "ppo"), "the update limits PPO"
         assert not list((head.disk / "work").iterdir())
 
 
+@pytest.mark.exhaustive
 def test_a_stopped_job_continues_on_another_machine(head: Machine, workers: Workers) -> None:
     latest = head.disk / "runs/latest"
     dying = workers.add(cpus=1).raylet()

@@ -271,6 +271,7 @@ def test_every_supported_pair_is_covered() -> None:
     assert {pair for combination in COMBINATIONS for pair in combination.pairs()} == possible
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("combination", COMBINATIONS, ids=str)
 def test_a_run_has_its_settings_learns_and_acts_alike_everywhere(combination: Combination, tmp_path: Path) -> None:
     def train(name: str, budget: int, lr: float, init_from: zpala.Run | None = None) -> zpala.Run:

@@ -71,6 +71,7 @@ def test_two_agents_with_separate_folders_train_one_run_and_resume_it(processes:
     assert_is_secret(token, tmp_path, outputs)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(OBSTACLE is not None, reason=str(OBSTACLE))
 def test_elastic_agents_restart_all_nodes_after_one_is_killed(processes: Processes, tmp_path: Path) -> None:
     token = new_token()
@@ -103,6 +104,7 @@ def test_elastic_agents_restart_all_nodes_after_one_is_killed(processes: Process
         survivor.wait_for("continuing the run", after=len(survivor.lines))
 
 
+@pytest.mark.exhaustive
 def test_agents_with_different_tokens_do_not_train(processes: Processes, tmp_path: Path) -> None:
     options = ("--nnodes", 2, "--master-port", free_ports(1)[0])
     agents = [
@@ -143,6 +145,7 @@ def test_processes_that_share_a_folder_find_each_other(processes: Processes) -> 
         assert "were started" not in node.text
 
 
+@pytest.mark.exhaustive
 def test_a_short_hosts_file_is_reported_but_not_that_of_a_launch(processes: Processes, tmp_path: Path) -> None:
     options = (*SMALL, *PACED, "--total-env-steps", 200)
     node = processes("node", "--peers", processes.hosts(1), *options, "--run-dir", "node", OMPI_COMM_WORLD_SIZE="3")

@@ -24,6 +24,7 @@ STUDY_RUNS = {
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_killed_process_ends_an_allreduce_but_not_gossip() -> None:
     task = replace(allreduce.TASKS["digits"], arguments=("--epochs", "3"))
     survivor, _ = allreduce.run(task, "all-reduce", "killed", 2, LIMIT_S)
@@ -69,6 +70,7 @@ def test_atari_3_is_of_the_mean_over_the_seeds_with_its_budget() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_run_of_the_scaling_benchmark_evaluates_its_checkpoints(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -120,6 +122,7 @@ def test_no_run_starts_from_a_timing_beside_another_load(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", STUDY_RUNS)
 def test_a_study_plans_its_runs(name: str, tmp_path: Path) -> None:
     # The tests don't need MuJoCo, so other tasks with continuous actions stand in for its robots.
@@ -135,6 +138,7 @@ def test_the_studies_are_those_of_the_tables() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_finished_study_is_recorded(tmp_path: Path) -> None:
     short = ("--total-env-steps", 160, "-n", 1, "--num-envs", 2, "--set", "environment.max_episode_steps=5")
     stdout_of("launch", "--envs", "ALE/Pong-v5", "--seeds", 7, *short, cwd=tmp_path)

@@ -14,6 +14,7 @@ from zpala.config.precedence import load_config
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.exhaustive
 def test_a_day_of_research_ends_with_a_fine_tuned_model(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     usage = command_in("research_day.py", "python examples/research_day.py")
     assert usage == ["--nodes", "4"]
@@ -28,6 +29,7 @@ def test_a_day_of_research_ends_with_a_fine_tuned_model(processes: Processes, mo
     assert all(different == ("camera" not in name) for name, different in changed.items()), changed
 
 
+@pytest.mark.exhaustive
 def test_a_sweep_ends_bad_trials_early_and_repeats_the_best(processes: Processes) -> None:
     """Four earlier trials had high returns, so that the second new one is worse than the median. Optuna needs five."""
     optuna = pytest.importorskip("optuna")

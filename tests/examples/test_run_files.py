@@ -41,6 +41,7 @@ def test_a_run_file_runs_and_is_evaluated(tmp_path: Path, name: str, nodes: int,
         assert document["max_distance"] <= 0.01
 
 
+@pytest.mark.exhaustive
 def test_the_agents_of_simple_spread_beat_random_actions(tmp_path: Path) -> None:
     from mpe2 import simple_spread_v4  # it imports pygame and SciPy
 

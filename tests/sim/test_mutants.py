@@ -25,7 +25,7 @@ from zpala.gossip.snapshots import ShadowParameters, Vector
 from zpala.gossip.topology import Topology
 from zpala.gossip.transition_store import TransitionStore
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.exhaustive]
 
 SEEDS = 200
 ORDINARY = Scenario(seed=0, seconds=60.0)

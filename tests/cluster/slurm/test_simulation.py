@@ -54,6 +54,7 @@ def test_the_guarantees_hold_under_all_faults() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_simulator_catches_a_mutant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     module, *pieces = MUTANTS[name]

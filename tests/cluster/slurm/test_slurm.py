@@ -153,6 +153,7 @@ def test_a_run_outlives_its_jobs_and_belongs_to_its_owner(cluster: SlurmCluster)
     assert not cluster.jobs()
 
 
+@pytest.mark.exhaustive
 def test_a_job_stops_its_node_before_the_time_limit_and_comes_back_where_slurm_allows_it(cluster: SlurmCluster) -> None:
     runs = cluster.home / "runs"
     # Like a container, this Python has none of the job's variables, and can't run Slurm's commands.
@@ -178,6 +179,7 @@ def test_a_job_stops_its_node_before_the_time_limit_and_comes_back_where_slurm_a
     wait_until(lambda: not cluster.jobs())
 
 
+@pytest.mark.exhaustive
 def test_seeds_run_side_by_side_and_are_evaluated_together(cluster: SlurmCluster) -> None:
     launch = f"zpala launch {SMALL} --total-env-steps 400 -n 1 --seeds 1,3 --slurm '-Q -o mine.out'"
     assert "ignores -Q, -o in --slurm" in cluster.run(f"{launch} --detach")
@@ -202,6 +204,7 @@ def test_seeds_run_side_by_side_and_are_evaluated_together(cluster: SlurmCluster
     assert both["mean"] == pytest.approx((first["mean"] + second["mean"]) / 2)
 
 
+@pytest.mark.exhaustive
 def test_ctrl_c_stops_all_seeds_and_is_named_for_each(cluster: SlurmCluster) -> None:
     watcher = cluster.start(f"zpala launch {SMALL} -n 1 --seeds 1-2 --run-dir runs/a --slurm ''")
     nodes = [cluster.home / f"runs/a/seed-{seed}/nodes/n0" for seed in (1, 2)]
@@ -214,6 +217,7 @@ def test_ctrl_c_stops_all_seeds_and_is_named_for_each(cluster: SlurmCluster) -> 
     wait_until(lambda: not cluster.jobs())
 
 
+@pytest.mark.exhaustive
 def test_jobs_start_from_a_controller_and_from_earlier_steps(cluster: SlurmCluster) -> None:
     shutil.copy(tank.__file__, cluster.home)
     launch = f"zpala launch {test_controller.OPTIONS} --workers 0 --eval-every 500 --total-env-steps 600"
@@ -228,6 +232,7 @@ def test_jobs_start_from_a_controller_and_from_earlier_steps(cluster: SlurmClust
     assert re.search(test_controller.VERDICT, output), output
 
 
+@pytest.mark.exhaustive
 def test_refusals_leave_nothing_behind_and_failures_are_not_requeued_forever(cluster: SlurmCluster) -> None:
     (cluster.home / "bin").mkdir()
     (cluster.home / "bin/sbatch").write_text(
@@ -255,6 +260,7 @@ def test_refusals_leave_nothing_behind_and_failures_are_not_requeued_forever(clu
     wait_until(lambda: not cluster.jobs())
 
 
+@pytest.mark.exhaustive
 def test_a_set_up_that_fails_in_the_job_is_quoted_and_can_be_replaced_by_a_wrapper(cluster: SlurmCluster) -> None:
     launch = f"zpala launch {SMALL} -n 1 --run-dir runs/a --no-preflight --slurm ''"
     output = cluster.run(f"{launch} --setup '. ./missing.sh'", status=ExitCode.USAGE)
@@ -271,6 +277,7 @@ def test_a_set_up_that_fails_in_the_job_is_quoted_and_can_be_replaced_by_a_wrapp
     wait_until(lambda: not cluster.jobs())
 
 
+@pytest.mark.exhaustive
 def test_a_job_whose_python_dies_of_slurms_signal_comes_back_unless_it_is_cancelled(cluster: SlurmCluster) -> None:
     (cluster.home / "container.sh").write_text(LOSES_ITS_IMAGE)
     (cluster.home / "strict.sh").write_text("set -euo posix; trap 'exit 1' ERR; export SLURM_TIME_FORMAT=relative")
@@ -286,6 +293,7 @@ def test_a_job_whose_python_dies_of_slurms_signal_comes_back_unless_it_is_cancel
     assert output.read_text().count("starts the node") == 2
 
 
+@pytest.mark.exhaustive
 def test_a_job_leaves_a_machine_on_which_its_node_cannot_start(cluster: SlurmCluster) -> None:
     cluster.run(
         f"zpala launch {SMALL} --env-arg dies=[node1] -n 2 --run-dir runs/a --slurm '-c 4 -x node[3-4]' --detach"
@@ -295,6 +303,7 @@ def test_a_job_leaves_a_machine_on_which_its_node_cannot_start(cluster: SlurmClu
     wait_until(lambda: cluster.run(f"squeue --noheader --name zpala-{name} --format %T,%x") == "PENDING,node[1,3-4]\n")
 
 
+@pytest.mark.exhaustive
 def test_a_job_whose_port_is_taken_moves_although_the_login_machine_cannot_run_the_simulator(
     cluster: SlurmCluster,
 ) -> None:
@@ -318,6 +327,7 @@ def test_a_job_whose_port_is_taken_moves_although_the_login_machine_cannot_run_t
     assert re.search(r"n1 +stopped +\d+ +[\d,]+ +\d+\.\d", cluster.run("zpala status runs/a"))
 
 
+@pytest.mark.exhaustive
 def test_the_tasks_of_a_batch_script_find_each_other_without_host_names_and_start_their_own_steps(
     cluster: SlurmCluster,
 ) -> None:
@@ -333,6 +343,7 @@ def test_the_tasks_of_a_batch_script_find_each_other_without_host_names_and_star
     wait_until(lambda: not cluster.jobs())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(shutil.which("mpicc") is None, reason="needs the package libopenmpi-dev")
 def test_a_solver_with_two_mpi_ranks_trains_in_jobs_and_resumes(cluster: SlurmCluster) -> None:
     shutil.copy(mpi_solver.__file__, cluster.home)
