@@ -2,6 +2,7 @@
 
 import math
 import re
+from statistics import fmean
 
 from tests.benchmarks import atari_games, pages, scaling
 from tests.benchmarks.race import report as race
@@ -29,11 +30,10 @@ def test_the_time_and_the_speeds_on_a_gpu() -> None:
 
 def test_the_lead_in_the_race() -> None:
     results = pages.data("race")
-    runs = select(results, kind="run", contestant="zpala")
-    seconds = [race.seconds_to_reach(run, race.best_peer_return(results, run["game"])) or math.inf for run in runs]
-    lead = f"within {math.ceil(max(seconds) / 60)} minutes"
-    assert row_of_readme(lead).endswith(f"| {commits(runs)} |")
-    assert f"{lead}, in both runs" in RESULTS
+    for game in race.games_of(results):
+        share = f"{100 * race.mean_of_zpala(results, game) / race.best_peer_return(results, game):.0f} % on {game}"
+        assert row_of_readme(share).endswith(f"| {commits(select(results, contestant='zpala'))} |")
+        assert share in RESULTS
 
 
 def test_the_atari_3_scores() -> None:
@@ -68,6 +68,12 @@ def test_the_gain_of_more_nodes() -> None:
     fewer_env_steps, less_time = scaling.speed_ups(results, run)
     assert row_of_readme(f"{fewer_env_steps} times fewer steps each").endswith(f"| {run['commit']} |")
     assert f"{fewer_env_steps} times fewer env_steps each. That is an **estimated** {less_time} times less" in RESULTS
+
+
+def test_the_returns_of_the_planned_nodes():
+    for run in pages.data("budgets"):
+        error = race.standard_error(run["sampled"])
+        assert f"| {run['nodes']}, as planned | {fmean(run['sampled']):.0f} ± {error:.0f} |" in RESULTS
 
 
 def test_the_suspicions_of_healthy_nodes() -> None:
