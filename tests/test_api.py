@@ -60,9 +60,9 @@ class Match(gymnasium.Env):
 def test_a_script_trains_and_uses_the_policy(tmp_path: Path) -> None:
     file = tmp_path / "match.py"
     file.write_text(MATCH, encoding="utf-8")
-    run = zpala.train(
-        env=f"{file}:Match", nodes=2, total_env_steps=8_000, run_dir=tmp_path / "run", settings={"algorithm.lr": 0.01}
-    )
+    # With 0.01, the first updates sometimes fix the policy on one action.
+    settings = {"algorithm.lr": 0.002}
+    run = zpala.train(env=f"{file}:Match", nodes=2, total_env_steps=8_000, run_dir=tmp_path / "run", settings=settings)
     assert Path(run) == tmp_path / "run"
     policy = zpala.load_policy(run)
     assert [policy({"number": np.array([number], np.float32)}) for number in (1.0, -1.0, 1.0)] == [6, 5, 6]
