@@ -6,7 +6,7 @@
 checks      pytest -m cuda
 emulators   the planned games of Pong with random actions, and without a node
 pong        zpala launch examples/pong.toml, until the mean return of the last 100 episodes is 18
-cpu         the same command with --device cpu, for its speed
+cpu         the same command with --device cpu and a node for each core, for its speed
 breakout    the same for Breakout and 300; it runs only if it is named
 
 Times count from the start of the command. Each part is added to one JSON file at once. That file describes the
@@ -37,7 +37,7 @@ from zpala.config.precedence import load_config
 from zpala.diagnostics.bench import machine
 from zpala.environments.adapters.atari import atari_vector
 from zpala.environments.settings import SimulatorProfile
-from zpala.node.setup.machine_plan import Workload, plan_node
+from zpala.node.setup.machine_plan import NODES_MAX, Workload, plan_node
 from zpala.system.cgroups import available_cores
 from zpala.system.device_choice import try_device
 
@@ -126,7 +126,8 @@ def pong(seed):
 
 
 def cpu(seed):
-    return launch(["examples/pong.toml", "--device", "cpu", "--seed", seed], 30)
+    nodes = min(NODES_MAX, available_cores())
+    return launch(["examples/pong.toml", "--device", "cpu", "--seed", seed, "-n", nodes], 30)
 
 
 def breakout(seed):
