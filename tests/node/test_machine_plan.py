@@ -153,12 +153,6 @@ def test_a_budget_in_steps_that_leaves_a_few_cores_idle_names_the_alternatives()
     assert all(words in line for words in ("4 of 16 cores", "--time", " -n"))
 
 
-@pytest.mark.parametrize(("task", "nodes"), [("breakout", [1, 4]), ("a2c, cartpole", [2, 4])])
-def test_a_time_on_two_cores_gets_one_node_if_its_threads_divide_images(task, nodes):
-    workload = workload_of(task, {"run.time": "10m"})
-    assert [plan_of(workload, Machine(cores, 0, 64 * GB)).nodes for cores in (2, 4)] == nodes
-
-
 def test_a_short_time_gets_fewer_nodes_than_a_long_one() -> None:
     short, long = (plan_of(workload_of("a2c, 1 ms", {"run.time": time})) for time in ("5s", "1h"))
     assert short.nodes < long.nodes

@@ -52,7 +52,7 @@ def sb3_layouts(games: int) -> list[dict[str, int]]:
 
 CONTESTANTS = {
     # zpala plans its own layout. Its trial only fills the caches of files and bytecode, as those of the others do.
-    "zpala": Contestant("zpala", "zpala", [{}], seeds=(6301, 6302, 6303), time_share=0.2),
+    "zpala": Contestant("zpala", "zpala", [{}], seeds=(6001, 6002, 6003), time_share=0.2),
     "sb3-ppo": Contestant("stable-baselines3 PPO", "sb3", sb3_layouts(8)),
     "sb3-a2c": Contestant("stable-baselines3 A2C", "sb3", sb3_layouts(16)),
     "rllib": Contestant(

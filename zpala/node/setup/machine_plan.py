@@ -17,7 +17,7 @@ from zpala.environments.stepping.preflight import EMPTY_WORKER_BYTES
 from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.strategy import Strategy
-from zpala.node.loop.node_count_scaling import batch_grows, own_environments, scales_with_nodes
+from zpala.node.loop.node_count_scaling import own_environments, scales_with_nodes
 from zpala.node.setup.build import NODE_BYTES, overlaps
 from zpala.rl.algorithm_lookup import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
@@ -228,9 +228,6 @@ def _limits(machine: Machine, workload: Workload, learning: Learning) -> list[tu
         least = FEW_NODES if _is_slow(workload) else 1
         by_time = _power_of_two(int(time_s / SECONDS_PER_NODE))
         limits.append((max(by_time, least), "the budget (--time) is too short for more nodes"))
-        # A second thread adds nearly as many steps as a second node, and one node learns more from each.
-        if machine.cores <= THREADS_PER_NODE and batch_grows(config) and not _is_slow(workload):
-            limits.append((1, "one node keeps these cores busy"))
     return limits
 
 
