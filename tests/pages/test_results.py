@@ -73,7 +73,7 @@ def test_the_gain_of_more_nodes() -> None:
 def test_the_returns_of_the_planned_nodes():
     for run in pages.data("budgets"):
         error = race.standard_error(run["sampled"])
-        assert f"| {run['nodes']}, as planned | {fmean(run['sampled']):.0f} ± {error:.0f} |" in RESULTS
+        assert f"| {run['nodes']}, as planned | {fmean(run['sampled']):,.0f} ± {error:,.0f} |" in RESULTS
 
 
 def test_the_suspicions_of_healthy_nodes() -> None:
