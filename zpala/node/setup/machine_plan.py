@@ -33,7 +33,10 @@ GROUP_GAMES = 32  # Each step of a group costs the node's only Python thread the
 GAME_BYTES = 3_300_000
 CUDA_BYTES = 2_000_000_000  # the main memory that CUDA's libraries take in each node
 BUDGET_PER_NODE = 625_000  # With fewer env_steps each, nodes end far below the return of one node on Breakout.
-SMALL_BUDGET = "more nodes would learn less from this budget. To use all cores, give --time instead, or choose the nodes with -n or hosts.txt"
+SMALL_BUDGET = (
+    "more nodes would learn less from this budget. "
+    "To use all cores, give --time instead, or choose the nodes with -n or hosts.txt"
+)
 SECONDS_PER_NODE = 10.0  # A coarse limit for a budget in time, because many nodes take longer to start and to agree.
 # From this duration of a step, workers are faster than the node itself, if they have ``WORKERS_MIN`` cores.
 WORKER_STEP_S = 0.0005
