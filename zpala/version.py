@@ -4,12 +4,12 @@ import functools
 import hashlib
 from pathlib import Path
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 
 @functools.cache
 def exact_version() -> str:
-    """Returns the version with a digest of zpala's code, such as "0.6.0+3fa4b2c81d07".
+    """Returns the version with a digest of zpala's code, such as "0.7.0+3fa4b2c81d07".
 
     It tells two commits apart, and is equal for a checkout and for the wheel that is built from it.
     """
