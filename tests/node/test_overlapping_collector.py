@@ -1,6 +1,7 @@
 """The environments step during A2C's updates, on the CPU and on the pretended GPU."""
 
 import random
+import threading
 import time
 from pathlib import Path
 
@@ -12,10 +13,11 @@ import torch
 from tests.environments.pools import started
 from tests.node.test_collectors import Idle
 from tests.rl.pretended_cuda import CPU, CUDA, install
-from tests.rl.pretended_streams import Stream
+from tests.waiting import LIMIT_S, wait_until
 from zpala.config.precedence import load_config
 from zpala.environments.stepping.pool import PoolOptions
-from zpala.errors import EnvironmentFailed
+from zpala.errors import ConfigError, EnvironmentFailed, UnsupportedEnvironment
+from zpala.node.loop.overlapping_collector import OverlappingCollector
 from zpala.node.loop.updates import Updater
 from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.setup.build import build_collector, create_algorithm
@@ -28,6 +30,7 @@ from zpala.rl.learning.policy_gradient_base import STATES_BEFORE
 ENVS, GROUPS, ROWS, STEPS_PER_UPDATE = 8, 2, 5, 4
 LSTM = {"network.lstm_size": 8}
 _jitter = random.Random()
+_released = threading.Event()
 
 
 class Noise(gymnasium.Env):
@@ -36,8 +39,9 @@ class Noise(gymnasium.Env):
     observation_space = gymnasium.spaces.Box(0, 255, (1, 10, 10), np.uint8)
     action_space = gymnasium.spaces.Discrete(3)
 
-    def __init__(self, ends=0.1):
-        self._ends = ends
+    def __init__(self, ends=0.1, crashes=0.0, breaks_at=None, hangs_at=None):
+        self._ends, self._crashes, self._breaks_at, self._hangs_at = ends, crashes, breaks_at, hangs_at
+        self._steps = 0
 
     def reset(self, *, seed=None, options=None):
         super().reset(seed=seed)
@@ -45,6 +49,13 @@ class Noise(gymnasium.Env):
 
     def step(self, action):
         assert self._mask[action]
+        self._steps += 1
+        if self._steps == self._breaks_at:
+            raise UnsupportedEnvironment("no way")
+        if self._steps == self._hangs_at:
+            _released.wait(LIMIT_S)
+        if self._crashes and self.np_random.random() < self._crashes:
+            raise RuntimeError("crashed")
         time.sleep(_jitter.choice([0.0, 0.0, 0.001]))
         observation, info = self._show()
         terminated, truncated = self.np_random.random(2) < self._ends
@@ -56,7 +67,7 @@ class Noise(gymnasium.Env):
 
 
 class Node:
-    def __init__(self, settings=None, device=CPU, check=lambda: None, **args):
+    def __init__(self, settings=None, device=CPU, is_fixed=True, pool_settings=None, **args):
         own = {
             "preset": "pala",
             "environment.id": f"{__name__}:Noise",
@@ -66,7 +77,9 @@ class Node:
             "node.overlap": True,
         }
         config = load_config(None, own | (settings or {}))
-        self.pool = started(config.environment.id, ENVS, options=PoolOptions(actors=GROUPS, check=check), args=args)
+        self.pool = started(
+            config.environment.id, ENVS, options=PoolOptions(actors=GROUPS), args=args, **pool_settings or {}
+        )
         spec = self.pool.format.spec
         self.algorithm = create_algorithm(config, spec, 0, device)
         log = open_log(config, spec, self.algorithm, slots=ENVS)
@@ -74,6 +87,8 @@ class Node:
         self.report = MetricsAggregator(log.strategy.progress, 1, 1.0, 0.0)
         self.updater = Updater(self.algorithm, self.report, Path("faults"))
         self.collector = build_collector(config, self.updater, log)
+        if not is_fixed:
+            self.collector = OverlappingCollector(self.updater, log, ENVS, is_fixed=False)
         self.algorithm.network.inputs.start(self.collector.attach(self.pool).to(device))
 
     def update(self, lr_factor=1.0):
@@ -82,6 +97,9 @@ class Node:
         self.updater.learn(rollout)
         self.strategy.commit(batch, Idle(), 0.0)
         return rollout
+
+    def steps_of_environments(self):
+        return {self.pool._episode_tracker.steps_since_start(number) for number in range(ENVS)}
 
     def trained(self, updates):
         for _ in range(updates):
@@ -120,19 +138,47 @@ def test_a_fixed_overlap_repeats_whatever_the_timing_and_reports_its_lag():
     assert first.report.batch == {"batch/policy_lag_mean": 0.4 * 4 + 1.5, "batch/policy_lag_max": 7}
 
 
-def test_a_failure_of_the_environments_leaves_the_update_whole():
-    optimizers = []
+def test_free_actors_play_the_next_rollout_without_the_learner_and_go_no_further():
+    node = Node(is_fixed=False)
+    node.collector.collect(Idle(), lambda: None)
+    wait_until(lambda: node.steps_of_environments() == {2 * ROWS})
+    node.pool.close()
+    assert node.steps_of_environments() == {2 * ROWS}
 
-    def fail_after_learning():
-        if optimizers and optimizers[0].steps:
-            raise EnvironmentFailed("broken")
 
-    node = Node(check=fail_after_learning)
-    optimizers.append(node.algorithm.optimizer)
-    node.update()
-    assert (node.algorithm.optimizer.steps, node.strategy.progress.updates) == (STEPS_PER_UPDATE, 1)
-    with pytest.raises(EnvironmentFailed):
+def test_free_actors_keep_the_bound_on_the_lag():
+    node = Node(is_fixed=False)
+    for _ in range(8):
         node.update()
+        assert node.report.batch["batch/policy_lag_max"] <= 2 * STEPS_PER_UPDATE - 1
+    assert node.strategy.progress.env_steps == 8 * ROWS * ENVS
+
+
+def test_an_actor_replaces_a_crashed_environment_as_lock_step_does():
+    overlapping, lock_step = (Node({"node.overlap": overlaps}, crashes=0.03) for overlaps in (True, False))
+    invalid = 0
+    for _ in range(6):
+        found, expected = overlapping.update(lr_factor=0.0), lock_step.update(lr_factor=0.0)
+        for name in ("observations", "terminated", "truncated", "valid"):
+            assert torch.equal(getattr(found, name), getattr(expected, name)), name
+        invalid += (~found.valid).sum()
+    assert invalid > 0
+
+
+def test_an_error_in_an_actor_reaches_the_learner_only_between_updates():
+    node = Node(is_fixed=False, breaks_at=ROWS + 1)
+    with pytest.raises(ConfigError, match="no way"):
+        node.trained(2)
+    assert node.algorithm.optimizer.steps == STEPS_PER_UPDATE * node.strategy.progress.updates
+
+
+def test_the_learner_notices_an_environment_that_hangs_in_an_actor():
+    node = Node(is_fixed=False, pool_settings={"timeout_s": 0.5}, hangs_at=2)
+    try:
+        with pytest.raises(EnvironmentFailed, match="has not returned"):
+            node.update()
+    finally:
+        _released.set()
 
 
 @pytest.mark.slow
@@ -159,7 +205,7 @@ def test_on_a_real_gpu_graphs_on_two_streams_learn_as_eager_calls_do(settings, m
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_peers", [False, True])
-def test_an_update_on_a_gpu_needs_one_wait_and_few_operations_outside_of_graphs(cuda, has_peers):
+def test_an_update_on_a_gpu_needs_few_waits_and_few_operations_outside_of_graphs(cuda, has_peers):
     node = Node({"run.deterministic": True}, CUDA, ends=0.0)
     model = TrainingStateAdapter(TrainingState(node.algorithm))
     buffer = torch.zeros(node.algorithm.flat.numel, pin_memory=True)
@@ -169,19 +215,16 @@ def test_an_update_on_a_gpu_needs_one_wait_and_few_operations_outside_of_graphs(
     cuda.waits.clear()
     cuda.eager.clear()
     node.update()
-    assert cuda.waits == {"Rollout.set_actions": ROWS * GROUPS, "A2C._update_on_device": 1}
+    assert cuda.waits == {
+        "ActingPolicy._run": ROWS * GROUPS,
+        "sleep_until_done": 2,
+        "OverlappingCollector._order": 1,
+        "A2C._update_on_device": 1,
+    }
     if has_peers:
         model.add(buffer.to(CUDA, non_blocking=True))
         model.copy_parameters(buffer)
-    acting = ("Algorithm._observation", "PolicyGradient.act", "Rollout.set_actions")
-    others = {name: count for name, count in cuda.eager.items() if name not in (*acting, "Soap._improve_basis")}
-    others["_Recording.copy_inputs"] -= 2 * ROWS * GROUPS  # the observations and the noise for acting
-    assert sum(others.values()) <= 20, others
-
-
-def test_the_pretended_device_notices_if_acting_does_not_wait_for_the_new_parameters(cuda, monkeypatch):
-    node = Node({"node.compile": False}, CUDA)
-    node.update()
-    monkeypatch.setattr(Stream, "wait_stream", lambda self, other: None)
-    with pytest.raises(RuntimeError, match="doesn't wait for another stream"):
-        node.trained(2)
+    assert cuda.eager.pop("ActingPolicy.act") == GROUPS  # the new parameters
+    cuda.eager["_Recording.copy_inputs"] -= ROWS * GROUPS  # the observations
+    del cuda.eager["Soap._improve_basis"]
+    assert cuda.eager.total() <= 24, cuda.eager

@@ -6,17 +6,20 @@ of graphs. These mistakes raise RuntimeError:
 * An operation mixes devices. That includes the CPU's scalars, which CUDA accepts but a graph would never read again.
 * A generator belongs to the other device.
 * The host changes pinned memory before it has waited for an asynchronous copy of it.
-* A recording of a graph waits for the device, copies from the host, or draws random numbers.
+* A recording of a graph waits for the device, copies from memory that isn't pinned, or draws random numbers.
 * A deterministic run uses an operation that has no deterministic kernel.
 * Two streams use the same memory without an order between them; see ``pretended_streams.py``.
 
-Graphs are tapes; see ``tape.py``.
+An asynchronous download shows nonsense until the host has waited for it. Graphs are tapes; see ``tape.py``. The device
+also exists in the actor threads that start while it is in use.
 """
 
 import sys
+import threading
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
 from functools import cache, partial
 from types import SimpleNamespace
 from typing import Any
@@ -25,7 +28,12 @@ from weakref import WeakValueDictionary
 import pytest
 import torch
 from torch import Generator, Tensor
-from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+from torch.utils._python_dispatch import (
+    TorchDispatchMode,
+    _disable_current_modes,
+    _get_current_dispatch_mode_stack,
+    _push_mode,
+)
 
 from tests.rl.pretended_streams import Stream, Streams
 from tests.rl.tape import Tape, TapeRecorder, written_by
@@ -93,13 +101,24 @@ class PretendedCuda(TorchDispatchMode):  # type: ignore[no-untyped-call]
         self.replays = 0
         self.streams = Streams()
         self._recorders: dict[object, TapeRecorder] = defaultdict(TapeRecorder)  # by the pool of memory
-        self._tape: Tape | None = None  # the graph that is being recorded
+        self._recording: ContextVar[Tape | None] = ContextVar("tape", default=None)
+        self._lock = threading.RLock()
         self._graph_seed: Tensor | None = None
         self._generators: dict[int, Generator] = {}  # the device's generators, by address
         self._pinned: WeakValueDictionary[int, torch.UntypedStorage] = WeakValueDictionary()
         self._uploads: dict[Stream, list[tuple[Tensor, bytes, str]]] = defaultdict(list)  # source, content, caller
+        self._downloads: dict[Stream, list[tuple[Any, Any]]] = defaultdict(list)  # target, content
+
+    @property
+    def _tape(self) -> Tape | None:
+        """The graph that this thread is recording."""
+        return self._recording.get()
 
     def __torch_dispatch__(self, operation: Any, types: Any, arguments: Any = (), options: Any = None) -> Any:
+        with self._lock:
+            return self._dispatch(operation, arguments, options)
+
+    def _dispatch(self, operation: Any, arguments: Any, options: Any) -> Any:
         given: list[Tensor] = []
 
         def numbers_of(tensor: Tensor) -> Tensor:
@@ -133,10 +152,12 @@ class PretendedCuda(TorchDispatchMode):  # type: ignore[no-untyped-call]
         if operation not in _COPIES:
             self._check_kernel(operation, arguments, given)
         elif there != isinstance(given[-1], OnDevice):
-            self._transfer(given[-1], _is_asynchronous(arguments, options))
+            self._transfer(given[0] if len(given) > 1 else None, given[-1], _is_asynchronous(arguments, options))
         with torch.no_grad(), self._tape or nullcontext():
             result = operation(*plain, **plain_options)
         if not there:
+            if is_launched and _is_asynchronous(arguments, options):
+                self._hide(result)
             return result
         if is_launched and isinstance(result, Tensor):
             self._launch(operation, [], [result])
@@ -165,17 +186,32 @@ class PretendedCuda(TorchDispatchMode):  # type: ignore[no-untyped-call]
         self._graph_seed.zero_()
         self.streams.synchronize(self.streams.all)
         try:
-            with self._recorders[pool].new_tape() as self._tape:
+            with self._recorders[pool].new_tape() as tape:
+                self._recording.set(tape)
                 yield
-            graph.replay = partial(self._replay, self._recorders[pool], self._tape, self._tape.accesses())
+            graph.replay = partial(self._replay, self._recorders[pool], tape, tape.accesses())
         finally:
-            self._tape = None
+            self._recording.set(None)
 
     def _replay(self, recorder: TapeRecorder, tape: Tape, accesses: tuple[list[Tensor], list[Tensor]]) -> None:
         self.replays += 1
-        with _disable_current_modes(), torch.inference_mode():
+        with self._lock, _disable_current_modes(), torch.inference_mode():
             self._launch("a graph", *accesses)
             recorder.replay(tape)
+            for target in filter(self._is_pinned, accesses[1]):
+                self._hide(target)
+
+    def _is_pinned(self, tensor: Tensor | None) -> bool:
+        return tensor is not None and tensor.untyped_storage().data_ptr() in self._pinned
+
+    def _hide(self, target: Tensor) -> None:
+        array = target.numpy()
+        self._downloads[self.streams.current].append((array, array.copy()))
+        array.fill(99)
+
+    def event(self, blocking: bool) -> SimpleNamespace:
+        """Replaces ``torch.cuda.Event``, for a thread that waits for its current stream."""
+        return SimpleNamespace(record=lambda stream: None, synchronize=self._wait)
 
     def _launch(self, work: object, read: Sequence[Tensor], written: Sequence[Tensor]) -> None:
         if not self.streams.launch(read, written):
@@ -196,23 +232,27 @@ class PretendedCuda(TorchDispatchMode):  # type: ignore[no-untyped-call]
         if waits:
             self._wait()
 
-    def _transfer(self, source: Tensor, is_asynchronous: bool) -> None:
+    def _transfer(self, target: Tensor | None, source: Tensor, is_asynchronous: bool) -> None:
         """Tracks a copy between host and device. CUDA reads memory that isn't pinned before the call returns."""
-        if not is_asynchronous or self._tape is not None:
+        is_pinned = self._is_pinned(target if isinstance(source, OnDevice) else source)
+        if not is_asynchronous or (self._tape is not None and not is_pinned):
             self._wait()
-        elif isinstance(source, OnDevice):
+        elif isinstance(source, OnDevice) and not is_pinned:
             raise RuntimeError(f"{_caller()} doesn't wait for its copy from the device")
-        elif source.untyped_storage().data_ptr() in self._pinned:
+        elif is_pinned and self._tape is None and not isinstance(source, OnDevice):
             self._uploads[self.streams.current].append((source, source.numpy().tobytes(), _caller()))
 
     def _wait(self) -> None:
         if self._tape is not None:
             raise RuntimeError(f"{_caller()} needs the host, so it cannot be recorded")
-        self.waits[_caller()] += 1
-        self.streams.synchronize([self.streams.current])
-        for source, content, caller in self._uploads.pop(self.streams.current, []):
-            if source.numpy().tobytes() != content:
-                raise RuntimeError(f"pinned memory has changed during an asynchronous copy of {caller}")
+        with self._lock, _disable_current_modes():
+            self.waits[_caller()] += 1
+            self.streams.synchronize([self.streams.current])
+            for array, content in self._downloads.pop(self.streams.current, []):
+                array[...] = content
+            for source, content, caller in self._uploads.pop(self.streams.current, []):
+                if source.numpy().tobytes() != content:
+                    raise RuntimeError(f"pinned memory has changed during an asynchronous copy of {caller}")
 
 
 def _changed(tree: Any, change: Callable[[Tensor], Tensor]) -> Any:
@@ -253,12 +293,22 @@ def install(monkeypatch: pytest.MonkeyPatch) -> PretendedCuda:
         "current_stream": lambda device: cuda.streams.current,
         "set_stream": lambda stream: None,
         "stream": cuda.streams.use,
+        "Event": cuda.event,
         "graph_pool_handle": object,
         "CUDAGraph": SimpleNamespace,
         "graph": cuda.record,
     }
     for name, replacement in replacements.items():
         monkeypatch.setattr(torch.cuda, name, replacement)
+    start = threading.Thread.start
+
+    def start_with_device(thread: threading.Thread) -> None:
+        if thread.name == "actor" and cuda in _get_current_dispatch_mode_stack():
+            run = thread.run
+            thread.run = lambda: (_push_mode(cuda), run())  # PyTorch's modes belong to one thread.
+        start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start_with_device)
     generator_class = type("Generator", (), {"__new__": lambda cls, device=CPU: cuda.generator(device)})
     monkeypatch.setattr(torch, "Generator", generator_class)
     monkeypatch.setattr(Tensor, "pin_memory", lambda tensor: cuda.pin(tensor.clone()))

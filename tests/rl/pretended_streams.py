@@ -8,13 +8,12 @@ memory is known to be complete, and for a write, also all reads since.
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
-
-QUERIES = 3  # An event is complete when it has been asked this often.
 
 
 class Stream:
@@ -25,22 +24,6 @@ class Stream:
 
     def wait_stream(self, other: Stream) -> None:
         self.clock |= other.clock
-
-    def record_event(self) -> Event:
-        return Event(self._streams, self.clock.copy())
-
-
-@dataclass
-class Event:
-    streams: Streams
-    clock: Counter[Stream]
-    queries: int = 0
-
-    def query(self) -> bool:
-        self.queries += 1
-        if self.queries >= QUERIES:
-            self.streams.host |= self.clock
-        return self.queries >= QUERIES
 
 
 @dataclass
@@ -53,16 +36,20 @@ class Streams:
     def __init__(self) -> None:
         self.all: list[Stream] = []
         self.host: Counter[Stream] = Counter()
-        self.current = Stream(self)
+        self._current = ContextVar("stream", default=Stream(self))  # noqa: B039 - all threads begin with it
         self._accesses: WeakKeyDictionary[torch.UntypedStorage, _Accesses] = WeakKeyDictionary()
+
+    @property
+    def current(self) -> Stream:
+        return self._current.get()
 
     @contextmanager
     def use(self, stream: Stream) -> Iterator[None]:
-        before, self.current = self.current, stream
+        token = self._current.set(stream)
         try:
             yield
         finally:
-            self.current = before
+            self._current.reset(token)
 
     def synchronize(self, streams: Iterable[Stream]) -> None:
         for stream in streams:

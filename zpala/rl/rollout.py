@@ -242,9 +242,3 @@ class Rollout:
     def carry(self) -> None:
         """Begins the next rollout by copying the last row of observations to row 0."""
         np.copyto(self._arrays["observations"][0], self._arrays["observations"][-1])
-
-    def continue_from(self, previous: Rollout, columns: slice) -> None:
-        """Begins this rollout in ``columns`` as if its buffer had held the ``previous`` one, which stays intact."""
-        self._arrays["observations"][0, columns] = previous._arrays["observations"][-1, columns]
-        for name in ("terminated", "truncated", "valid"):
-            self._arrays[name][-1, columns] = previous._arrays[name][-1, columns]

@@ -1,16 +1,19 @@
 """Actor threads. Each runs some environment instances, either directly or in a worker process.
 
 The pool gives an actor a request and its slots (columns) of the rollout, and wakes it over an inproc socket. Only
-the actor may then access these slots, until it answers on the socket. So the rollout needs no lock.
+the actor may then access these slots, until it answers on the socket. So the rollout needs no lock. In place of a
+request, an actor may get a *task*: a function that makes many steps, and chooses their actions.
 """
 
 import itertools
 import threading
 import time
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
 import zmq
 
@@ -37,7 +40,7 @@ class ActiveEnvCall(NamedTuple):
 class ActorThread:
     """A thread that starts and steps some of the pool's environments, directly or through a worker process.
 
-    It serves one request at a time, and doesn't run the policy.
+    It serves its requests and tasks in order, and answers each one.
     """
 
     def __init__(self, job: RunnerSpec, in_worker: bool, limits: EnvCallTimeouts) -> None:
@@ -47,8 +50,8 @@ class ActorThread:
         self._runner = None if in_worker else EnvRunner(job, self._announce)
         self._worker: WorkerProcess | None = None
         self._needs_new_worker = False
-        self._work: tuple[RunnerRequest, EnvStepOutputs | None]
-        self._result: RunnerReply | BaseException
+        self._tasks: deque[Callable[[], object]] = deque()
+        self._results: deque[object] = deque()
         self._abandoned: tuple[ActiveEnvCall, str] | None = None  # an abandoned call, and the reason
         self._is_stopping = False
         self._has_replied = False
@@ -63,7 +66,11 @@ class ActorThread:
 
     def send(self, request: RunnerRequest, row: EnvStepOutputs | None) -> None:
         """Passes ``request`` to the actor's thread without blocking. The thread writes step results into ``row``."""
-        self._work = (request, row)
+        self.delegate(partial(self.serve, request, row))
+
+    def delegate(self, task: Callable[[], object]) -> None:
+        """Queues ``task`` for the actor's thread. Its result is the reply."""
+        self._tasks.append(task)
         self.socket.send(b"", zmq.DONTWAIT)
 
     def wait_for_reply(self) -> bool:
@@ -75,14 +82,14 @@ class ActorThread:
         self._has_replied = True
         return True
 
-    def take_reply(self) -> RunnerReply:
+    def take_reply(self) -> Any:
         """Returns the actor thread's reply. Call it only after ``ActorRuntime.answered`` has returned this actor."""
         if not self._has_replied:
             self.socket.recv()
         self._has_replied = False
-        if isinstance(self._result, BaseException):
-            raise self._result
-        return self._result
+        if isinstance(result := self._results.popleft(), BaseException):
+            raise result
+        return result
 
     def abandon(self, active_call: ActiveEnvCall, problem: str) -> None:
         """Aborts the wait for a worker's environment call. The reply then reports a crash with message ``problem``."""
@@ -111,25 +118,35 @@ class ActorThread:
             while not self._is_stopping:
                 with suppress(zmq.Again):
                     pool.recv()
-                    self._serve()
+                    self._run_task()
                     pool.send(b"", zmq.DONTWAIT)
         if self._runner is not None:
             self._runner.close()
         self._close_worker()
 
-    def _serve(self) -> None:
+    def _run_task(self) -> None:
         if self._is_stopping:
             return
-        request, row = self._work
+        try:
+            self._results.append(self._tasks.popleft()())
+        except BaseException as error:  # This is not an instance's crash, so the pool re-raises it.
+            self._results.append(error)
+
+    def serve(self, request: RunnerRequest, row: EnvStepOutputs | None) -> RunnerReply:
         try:
             if self._runner is None:
-                self._result = self._serve_in_worker(request, row)
-            else:
-                self._result = RunnerReply.empty(self._job)
-                self._runner.serve(request, row, self._result)
-        except BaseException as error:  # This is not an instance's crash, so the pool re-raises it.
-            self._result = error
-        self._end_call()
+                return self._serve_in_worker(request, row)
+            reply = RunnerReply.empty(self._job)
+            self._runner.serve(request, row, reply)
+            return reply
+        finally:
+            self._end_call()
+
+    def pause(self) -> None:
+        """Sleeps briefly within a task, or ends the task if the actor has to stop."""
+        if self._is_stopping:
+            raise KeyboardInterrupt
+        time.sleep(POLL_INTERVAL_S)
 
     def _serve_in_worker(self, request: RunnerRequest, row: EnvStepOutputs | None) -> RunnerReply:
         if self._needs_new_worker:

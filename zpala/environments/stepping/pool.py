@@ -1,7 +1,8 @@
 """The pool of environment instances, which training, evaluation, video, export and the checks all use.
 
 The pool divides the environment instances into *groups*, one for each actor thread. ``send`` starts a group's step,
-and ``recv`` collects what has finished. The pool also handles all timeouts and failures:
+and ``recv`` collects what has finished. Alternatively, ``delegate`` lets an actor step its group by itself. Either way,
+the pool handles all timeouts and failures:
 
 * **A call that never returns** is detected by ``_check_calls``, with the timeout ``EnvCallTimeouts.limit_s``. A worker
   is then killed, and the call counts as a crash. A thread can't be killed, so without workers the command ends.
@@ -14,6 +15,7 @@ and ``recv`` collects what has finished. The pool also handles all timeouts and 
 import _thread
 import logging
 import math
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -113,7 +115,7 @@ class ReadyGroups(NamedTuple):
 
 
 class EnvironmentPool:
-    """Runs n environments: it starts, steps, replaces and closes their instances. It is not thread-safe.
+    """Runs n environments: it starts, steps, replaces and closes their instances. One thread calls its methods.
 
     Every method that waits may raise the errors of ``PoolOptions.check``, and
 
@@ -169,6 +171,7 @@ class EnvironmentPool:
         self._notices = WaitNotices()
         self._checked_at = threads.now()
         self._idle_s = 0.0  # the time that the caller has waited since the last successful step
+        self._lock = threading.Lock()  # It guards the bookkeeping that ``step_in_actor`` shares among threads.
         self.groups: list[ActorEnvGroup] = []
         for first, last in pairwise(count * number // actors for number in range(actors + 1)):
             actor = options.kept if first == 0 else None
@@ -222,16 +225,8 @@ class EnvironmentPool:
         are marked as invalid, and ``recv`` doesn't return it.
         """
         for group in groups:
-            group.row = row.part(group.columns)
-            steps = [number for number, retry_state in enumerate(group.retry_states) if retry_state.is_up]
-            if not steps or group.request is not None:
-                self._leave_out(group, range(len(group.retry_states)))
-                continue
-            group.is_stepping = True
-            group.sent_at = self._threads.now()
-            seeds = [self._episode_tracker.next_seed(index) for index in group.simulators] if self._reseeds else []
-            self._request(group, steps=steps, actions=actions[group.columns], next_seeds=seeds, state=group.state)
-            group.state = {}
+            if request := self._begin_step(group, actions[group.columns], row.part(group.columns)):
+                group.actor.send(request, group.row)
 
     def recv(self, wait_s: float = POLL_INTERVAL_S) -> ReadyGroups:
         """Waits at most ``wait_s`` seconds, and returns the actor groups that have stepped and the ended episodes."""
@@ -255,12 +250,48 @@ class EnvironmentPool:
             self._receive(POLL_INTERVAL_S)
         return self.take_episodes()
 
+    def delegate(self, group: ActorEnvGroup, task: Callable[[], object]) -> None:
+        """Queues ``task`` for the thread of ``group``, where it may call ``step_in_actor``. Don't mix it with ``send``."""
+        group.actor.delegate(task)
+
+    def delegated_results(self) -> list[tuple[ActorEnvGroup, Any]]:
+        """Waits briefly, and returns the results of finished tasks, or raises the error of one."""
+        self._options.check()
+        groups = {group.actor: group for group in self.groups}
+        actors = self._threads.answered(list(groups), POLL_INTERVAL_S)
+        results = [(groups[actor], self._reply_of(actor)) for actor in actors]
+        self._check_calls(self._threads.now())
+        return results
+
+    def step_in_actor(self, group: ActorEnvGroup, actions: NDArray[Any], row: EnvStepOutputs) -> list[Episode]:
+        """Steps ``group`` within its task, and returns the ended episodes. The arrays have only the group's columns.
+
+        It also restarts the group's instances, and waits while no environment of the pool is running.
+        """
+        episodes = []
+        with self._lock:
+            self._begin_step(group, actions, row)
+        while True:
+            if group.request is None and not group.is_up:
+                self._plan_starts(group, self._threads.now())
+            if group.request is not None:
+                reply = group.actor.serve(group.request, row)
+                with self._lock:
+                    self._take_reply(group, reply)
+                    episodes += self.take_episodes()
+                if not (group.request is not None and group.is_up):
+                    group.is_stepping = False
+            elif group.is_up or any(other.is_up for other in self.groups):
+                return episodes
+            else:
+                group.actor.pause()
+
     def inspect(self, function: Callable[[EnvAdapter], Any]) -> Any:
         """Calls ``function`` on the adapter of the first environment instance, and returns the result.
 
         The instance must be idle. It may be in a worker process, so ``function`` and its result must be picklable.
         """
-        self._request(self.groups[0], inspect=function)
+        self.groups[0].actor.send(self._new_request(self.groups[0], inspect=function), None)
         while self.groups[0].request is not None:
             self._receive(POLL_INTERVAL_S)
         return self._answer
@@ -341,9 +372,10 @@ class EnvironmentPool:
 
     def load_state(self, state: WrapperState) -> None:
         """Loads wrapper state, such as normalisation statistics, into every environment before its next step."""
-        self._states = [{**earlier, **state} for earlier in self._states]
-        for group in self.groups:
-            group.state = state
+        with self._lock:
+            self._states = [{**earlier, **state} for earlier in self._states]
+            for group in self.groups:
+                group.state = state
 
     def set_args(self, args: Arguments) -> None:
         """Sets the attributes in ``args`` on every environment instance at its next reset, as for a curriculum.
@@ -373,15 +405,29 @@ class EnvironmentPool:
 
     # ---- requests and replies --------------------------------------------------------------------
 
-    def _request(self, group: ActorEnvGroup, **work: Any) -> None:
+    def _new_request(self, group: ActorEnvGroup, **work: Any) -> RunnerRequest:
+        """Makes ``work`` the group's request, which the caller passes to its actor."""
         options = self._options
         group.request = RunnerRequest(
             self._args, copies_states=options.deterministic, is_preflight=options.is_preflight, **work
         )
-        group.actor.send(group.request, group.row if "steps" in work else None)
+        return group.request
 
-    def _start_due(self, group: ActorEnvGroup, now: float) -> None:
-        """Asks the group's idle actor to start each environment instance that is down, after its retry backoff."""
+    def _begin_step(self, group: ActorEnvGroup, actions: NDArray[Any], row: EnvStepOutputs) -> RunnerRequest | None:
+        """Returns the request for a step of ``group``. If it is busy or down, marks the step as invalid instead."""
+        group.row = row
+        steps = [number for number, retry_state in enumerate(group.retry_states) if retry_state.is_up]
+        if not steps or group.request is not None:
+            self._leave_out(group, range(len(group.retry_states)))
+            return None
+        group.is_stepping = True
+        group.sent_at = self._threads.now()
+        seeds = [self._episode_tracker.next_seed(index) for index in group.simulators] if self._reseeds else []
+        state, group.state = group.state, {}
+        return self._new_request(group, steps=steps, actions=actions, next_seeds=seeds, state=state)
+
+    def _plan_starts(self, group: ActorEnvGroup, now: float) -> RunnerRequest | None:
+        """Returns a request to start each instance of an idle group that is down and past its backoff, if any is."""
         starts = []
         for number, (simulator, retry_state) in enumerate(zip(group.simulators, group.retry_states, strict=True)):
             if retry_state.is_due(now):
@@ -398,8 +444,7 @@ class EnvironmentPool:
                 starts.append(
                     EnvStartRequest(number, instance, seeds, known_format, state, options.frozen, options.reseeds)
                 )
-        if starts:
-            self._request(group, starts=starts)
+        return self._new_request(group, starts=starts) if starts else None
 
     def _receive(self, wait_s: float) -> list[ActorEnvGroup]:
         """Processes the actors' replies, and returns the actor groups that have finished a step.
@@ -409,32 +454,35 @@ class EnvironmentPool:
         self._options.check()
         now = self._threads.now()
         for group in self.groups:
-            if group.request is None and not group.is_up:
-                self._start_due(group, now)
+            if group.request is None and not group.is_up and (starts := self._plan_starts(group, now)):
+                group.actor.send(starts, None)
         busy = {group.actor: group for group in self.groups if group.request is not None}
         finished = []
         for actor in self._threads.answered(list(busy), wait_s):
             group = busy[actor]
-            try:
-                reply = actor.take_reply()
-            except KeyboardInterrupt:
-                # A solver such as REBOUND replaces the process's handler of Ctrl-C, and raises this instead. The
-                # command's own handler must receive the interrupt, to save a checkpoint.
-                _thread.interrupt_main()
-                self._options.check()
-                raise
-            self._take_reply(group, reply)
+            self._take_reply(group, self._reply_of(actor))
+            if group.request is not None:
+                actor.send(group.request, None)
             # Hold the step back while the group restarts an instance: the restart may kill the shared worker, which
             # truncates the episodes of the other instances.
             if group.is_stepping and not (group.request is not None and group.is_up):
                 group.is_stepping = False
                 finished.append(group)
-        now = self._threads.now()
-        if now - self._checked_at >= POLL_INTERVAL_S:
-            self._check_calls(now)
+        self._check_calls(self._threads.now())
         return finished
 
+    def _reply_of(self, actor: ActorThread) -> Any:
+        try:
+            return actor.take_reply()
+        except KeyboardInterrupt:
+            # A solver such as REBOUND replaces the process's handler of Ctrl-C, and raises this instead. The
+            # command's own handler must receive the interrupt, to save a checkpoint.
+            _thread.interrupt_main()
+            self._options.check()
+            raise
+
     def _take_reply(self, group: ActorEnvGroup, reply: RunnerReply) -> None:
+        """Processes the reply to the group's request. A new request that it leaves in the group restarts instances."""
         request = group.request
         assert request is not None  # noqa: S101
         group.request = None
@@ -462,7 +510,7 @@ class EnvironmentPool:
             self._take_crash(group, crash, request.args, now)
         # A group that is partly up must be ready for the next step, so it retries only once per step.
         if request.steps and (reply.crashes or len(request.steps) < len(group.retry_states)):
-            self._start_due(group, now)
+            self._plan_starts(group, now)
 
     def _take_start(self, group: ActorEnvGroup, started: EnvStartResult, args: Arguments) -> None:
         if self._placeholder is None:
@@ -577,6 +625,8 @@ class EnvironmentPool:
 
     def _check_calls(self, now: float) -> None:
         """Abandons each environment call that has exceeded its timeout, and tells the user about a long wait."""
+        if now - self._checked_at < POLL_INTERVAL_S:
+            return
         # A longer gap means that the caller was busy, or that all processes were paused.
         elapsed_s = min(now - self._checked_at, 5 * POLL_INTERVAL_S)
         self._checked_at = now

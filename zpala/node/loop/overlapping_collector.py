@@ -1,159 +1,230 @@
-"""Keeps the environments stepping while the device acts and learns.
+"""Lets the actor threads choose their own actions, so that the environments keep stepping while the learner works.
 
-Two rollout buffers take turns. Each group of environments moves through their rows at its own pace, and gets its next
-actions as soon as it has stepped. While A2C learns from one buffer, the groups begin to fill the other, with the
-parameters from before that update. No group enters a third rollout. So with K optimiser steps per update, an action is
-at most 2 K - 1 optimiser steps old when it is learned from.
+Two rollout buffers take turns. Each actor plays its columns of one rollout at its own pace, tells the learner, and goes
+on with the other buffer. Before each step, it takes the parameters that the learner has published last. The learner
+frees a buffer only after it has learned from it. So with K optimiser steps per update, an action is at most 2 K - 1
+optimiser steps old when it is learned from.
 
-The update still begins and ends within ``Updater.learn``. So peers, checkpoints and callbacks see only whole updates.
+Actors change neither the model nor the run's counters. So peers, checkpoints and callbacks see only whole updates.
 """
 
 import math
 from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from zpala.environments.stepping.episodes import Episode
-from zpala.environments.stepping.pool import EnvironmentPool
+from zpala.environments.stepping.pool import ActorEnvGroup, EnvironmentPool
 from zpala.experience.log import ExperienceLog
 from zpala.experience.strategies.strategy import GossipLink
 from zpala.node.loop.collectors import SteppingCollector, new_rollout
 from zpala.node.loop.updates import Updater
 from zpala.rl.algorithms.a2c import A2C
-from zpala.rl.learning.acting_copy import ActingCopy
-from zpala.rl.rollout import Rollout
+from zpala.rl.learning.acting_policy import ACTIONS, ActingPolicy
+from zpala.rl.learning.executor import sleep_until_done
+from zpala.rl.rollout import EnvStepOutputs, Rollout
 
-# If the timing must not matter, the environments make this share of the next rollout during an update.
+# If the timing must not matter, the actors play this share of the next rollout before an update.
 FIXED_SHARE = 0.4
 
 
-class OverlappingCollector(SteppingCollector):
-    """Fills A2C's rollouts with ``acting``. The environments must not run in workers, so no step is logged.
+class _Published(NamedTuple):
+    """A copy of the learner's parameters for the actors."""
 
-    With ``is_fixed``, they make the same number of steps during every update. Otherwise they step until it has ended.
+    parameters: Tensor
+    updates: int  # the number of this process's updates that they contain
+
+
+class _Cells(NamedTuple):
+    """Views of one actor's columns in one row of a buffer."""
+
+    observations: Tensor
+    noise: NDArray[np.float32]
+    chosen: dict[str, NDArray[Any]]  # for the results of ``ActingPolicy.act``
+    version: NDArray[np.int64]
+    outputs: EnvStepOutputs
+
+
+class _Buffer:
+    """A rollout, and the rest of the host's memory that its actors use."""
+
+    def __init__(self, rollout: Rollout, algorithm: A2C) -> None:
+        is_pinned = algorithm.device.type == "cuda"
+        cells = rollout.valid.shape
+        self.rollout = rollout
+        self.noise = torch.zeros((*cells, *algorithm.policy.noise_shape), dtype=torch.float32)
+        self.extra = {
+            name: torch.zeros(tensor.shape, dtype=tensor.dtype, pin_memory=is_pinned)
+            for name, tensor in rollout.extra.items()
+        }
+        self.versions = np.zeros(cells, np.int64)  # see ``_Published.updates``
+        self.episodes: list[Episode] = []
+
+    def cells(self, t: int, columns: slice) -> _Cells:
+        chosen = {ACTIONS: self.rollout.actions, **self.extra}
+        return _Cells(
+            self.rollout.observations[t, columns],
+            self.noise[t, columns].numpy(),
+            {name: tensor[t, columns].numpy() for name, tensor in chosen.items()},
+            self.versions[t, columns],
+            self.rollout.row(t, columns.start, columns.stop),
+        )
+
+
+class _Player:
+    """Plays one group of environments. Its steps are numbered from 0, across all rollouts."""
+
+    def __init__(
+        self, pool: EnvironmentPool, group: ActorEnvGroup, policy: ActingPolicy, rows: list[list[_Cells]]
+    ) -> None:
+        self.played = 0  # the number of finished steps. Only the actor's thread writes it.
+        self.reported = 0  # the number of steps that the learner has been told of
+        self._pool = pool
+        self._group = group
+        self._policy = policy
+        self._rows = rows  # by buffer and row
+        self._last = rows[-1][-1].outputs
+
+    def play(self, stop: int, newest: Callable[[], _Published]) -> tuple[int, list[Episode]]:
+        """Plays until ``stop`` steps are finished, in the actor's thread. Returns ``stop`` and the ended episodes."""
+        episodes = []
+        with self._policy.in_use():
+            while self.played < stop:
+                number, t = divmod(self.played, len(self._rows[0]))
+                cells = self._rows[number % 2][t]
+                last = self._last
+                if t == 0:
+                    cells.observations.numpy()[...] = last.next_observation
+                parameters, cells.version[...] = newest()
+                begins = last.terminated | last.truncated | ~last.valid
+                for name, values in self._policy.act(parameters, cells.observations, cells.noise, begins).items():
+                    cells.chosen[name][...] = values
+                episodes += self._pool.step_in_actor(self._group, cells.chosen[ACTIONS], cells.outputs)
+                self._last = cells.outputs
+                self.played += 1
+        return stop, episodes
+
+
+class OverlappingCollector(SteppingCollector):
+    """Fills A2C's rollouts in the actor threads. The environments must not run in workers, so no step is logged.
+
+    With ``is_fixed``, the actors pause during each update, and always at the same step. Their parameters then lag about
+    as much as otherwise, but no result depends on the timing.
     """
 
-    def __init__(self, updates: Updater, log: ExperienceLog, slots: int, acting: ActingCopy, *, is_fixed: bool) -> None:
+    algorithm: A2C
+    _published: _Published
+
+    def __init__(self, updates: Updater, log: ExperienceLog, slots: int, *, is_fixed: bool) -> None:
         self._rows = rows = log.strategy.settings.num_steps
         super().__init__(updates, log, rows, slots)
-        assert isinstance(self.algorithm, A2C)  # noqa: S101
-        self.algorithm.while_learning = self._step_ahead
-        self._acting = acting
-        self._acting_version = 0  # the number of this process's updates that the acting parameters contain
         self._is_fixed = is_fixed
+        device = self.algorithm.device
         # Rollouts are numbered from 0. The pool writes its first observations into ``self.buffer``, as rollout -1.
-        self._buffers = new_rollout(self.algorithm, log.format.spec, rows, slots), self.buffer
-        self._failure: Exception | None = None  # an error of the pool, which waits for the end of the update
+        other = new_rollout(self.algorithm, log.format.spec, rows, slots)
+        self._buffers = _Buffer(other, self.algorithm), _Buffer(self.buffer, self.algorithm)
+        # Both rollouts share their memory on the device, so that one graph learns from both.
+        other.extra = self.buffer.extra
+        if device.type == "cuda":
+            frames = torch.empty_like(other.observations[:-1], device=device)
+            other.device_observations = self.buffer.device_observations = frames
 
     def attach(self, pool: EnvironmentPool) -> Tensor:
+        observations = super().attach(pool)
         self._filled = 0  # the number of complete rollouts
-        self._begun = 0  # the number of rollouts that any group has entered
-        self._sent = [0] * len(pool.groups)  # the number of steps that each group has begun
-        # For each buffer, the versions of the acting parameters, and the episodes that have ended.
-        self._versions = np.zeros((2, self._rows, len(pool.groups)), np.int64)
-        self._episodes: tuple[list[Episode], list[Episode]] = [], []
-        return super().attach(pool)
+        self._ordered = 0  # the number of steps that each actor has been asked for
+        self._players = {
+            group: _Player(
+                pool,
+                group,
+                ActingPolicy(self.algorithm, self.buffer, group.columns),
+                [[buffer.cells(t, group.columns) for t in range(self._rows)] for buffer in self._buffers],
+            )
+            for group in pool.groups
+        }
+        return observations
 
     def collect(self, link: GossipLink, meanwhile: Callable[[], None]) -> tuple[Rollout, int]:
-        if self._failure is not None:
-            raise self._failure
-        turn = self._filled % 2
-        rollout = self._buffers[turn]
+        buffer = self._buffers[self._filled % 2]
+        rollout = buffer.rollout
+        players = self._players.values()
         begin = self._filled * self._rows
         end = begin + self._rows
-        limit = end + self._rows_ahead()
+        limit = end + (math.ceil(FIXED_SHARE * self._rows) if self._is_fixed else self._rows)
         with self.report.timed("inference"):
-            self._acting.refresh()
-        self._acting_version = self.progress.updates
-        self._send(limit)
+            self._publish()
+            self._order(limit)
         with self.report.timed("learn"):
             self.algorithm.optimizer.catch_up()  # The device has nothing else to learn now.
-        while (finished := self._finished_steps()) < end:
-            self.progress.open_env_steps = max(0, finished - begin) * rollout.num_envs
+        while True:
+            rows = min(end, *(player.played for player in players)) - begin
+            self.progress.open_env_steps = rows * rollout.num_envs
             meanwhile()
             self.report.collecting(rollout)
-            self._receive()
-            self._send(limit)
+            if min(player.reported for player in players) >= (limit if self._is_fixed else end):
+                break
+            with self.report.timed("env_step"):
+                self._receive()
         self._filled += 1
-        self._record_episodes(turn)
-        self._report_lag(self._versions[turn])
+        self._record_episodes(buffer)
+        self._report_lag(buffer.versions)
+        with self.report.timed("learn"):
+            self._upload(buffer)
         return rollout, self._finish(rollout)
 
     def release_episodes(self) -> None:
-        for turn in (self._filled % 2, (self._filled + 1) % 2):
-            self._record_episodes(turn)
+        for number in (self._filled, self._filled + 1):
+            self._record_episodes(self._buffers[number % 2])
         super().release_episodes()
 
     def log_last_steps(self) -> None:
         pass
 
-    def _rows_ahead(self) -> int:
-        return math.ceil(FIXED_SHARE * self._rows) if self._is_fixed else self._rows
+    def _publish(self) -> None:
+        parameters = self.algorithm.flat.parameters.clone()
+        sleep_until_done(parameters.device)  # This also ends all uploads from the buffer that the actors get next.
+        self._published = _Published(parameters, self.progress.updates)
 
-    def _step_ahead(self) -> None:
-        """Steps the environments into the next rollout while the device learns from the last one."""
-        limit = self._filled * self._rows + self._rows_ahead()
-        has_learned = _completion(self.algorithm.device) if not self._is_fixed else lambda: False
-        with self.report.untimed("learn"):
-            try:
-                self._send(limit)
-                while min(self._sent) < limit and not has_learned():
-                    self._receive()
-                    self._send(limit)
-            except Exception as error:
-                self._failure = error
-
-    def _send(self, limit: int) -> None:
-        """Begins a step in each group that waits for actions, unless it has begun ``limit`` steps."""
-        pool = self.pool
-        for index in sorted(range(len(self._sent)), key=self._sent.__getitem__):
-            group = pool.groups[index]
-            if self._sent[index] >= limit or not pool.has_stepped([group]):
-                continue
-            number, t = divmod(self._sent[index], self._rows)
-            rollout, previous = self._buffers[number % 2], self._buffers[1 - number % 2]
-            with self.report.timed("inference"):
-                if number == self._begun:
-                    self._acting.begin(rollout, self.progress.fraction)
-                    self._begun += 1
-                self._acting.act(rollout, t, group.columns, previous)
-            self._versions[number % 2, t, index] = self._acting_version
-            self._sent[index] += 1
-            with self.report.timed("env_step"):
-                pool.send([group], rollout.action(t, 0, rollout.num_envs), rollout.row(t, 0, rollout.num_envs))
+    def _order(self, limit: int) -> None:
+        """Asks each actor to play on until it has made ``limit`` steps, and to report at the end of each rollout."""
+        algorithm = self.algorithm
+        while self._ordered < limit:
+            number, t = divmod(self._ordered, self._rows)
+            if t == 0:
+                noise = algorithm.policy.noise(self.buffer.valid.shape, algorithm.generator, algorithm.device)
+                self._buffers[number % 2].noise.copy_(noise)
+            self._ordered = min(limit, (number + 1) * self._rows)
+            for group, player in self._players.items():
+                self.pool.delegate(group, partial(player.play, self._ordered, lambda: self._published))
 
     def _receive(self) -> None:
-        """Waits briefly for any group. An episode goes to the rollout in which it has ended, whatever the timing."""
-        with self.report.timed("env_step"):
-            episodes = self.pool.recv().episodes
-        for episode in episodes:
-            slot = episode.environment * self.buffer.spec.agents
-            sent = next(n for n, group in zip(self._sent, self.pool.groups, strict=True) if slot < group.columns.stop)
-            self._episodes[(sent - 1) // self._rows % 2].append(episode)
+        """Waits briefly for any actor. An episode goes to the rollout in which it has ended, whatever the timing."""
+        for group, (steps, episodes) in self.pool.delegated_results():
+            self._players[group].reported = steps
+            self._buffers[(steps - 1) // self._rows % 2].episodes += episodes
 
-    def _finished_steps(self) -> int:
-        """Returns the number of steps that the slowest group has finished."""
-        groups = zip(self._sent, self.pool.groups, strict=True)
-        return min(sent if self.pool.has_stepped([group]) else sent - 1 for sent, group in groups)
+    def _upload(self, buffer: _Buffer) -> None:
+        rollout = buffer.rollout
+        if rollout.device_observations is not None:
+            rollout.device_observations.copy_(rollout.observations[:-1], non_blocking=True)
+        for name, tensor in buffer.extra.items():
+            rollout.extra[name].copy_(tensor, non_blocking=True)
 
-    def _record_episodes(self, turn: int) -> None:
-        self._record(sorted(self._episodes[turn], key=lambda episode: episode.environment))
-        self._episodes[turn].clear()
+    def _record_episodes(self, buffer: _Buffer) -> None:
+        self._record(sorted(buffer.episodes, key=lambda episode: episode.environment))
+        buffer.episodes.clear()
 
-    def _report_lag(self, versions: np.ndarray) -> None:
+    def _report_lag(self, versions: NDArray[np.int64]) -> None:
         """Reports the optimiser steps between acting and learning. The columns are learned from in their order."""
         steps = self.algorithm.steps_per_update
-        ages = steps * (self.progress.updates - versions)
-        last_steps = np.ceil(np.arange(1, len(self._sent) + 1) * steps / len(self._sent)) - 1
+        width = versions.shape[1]
+        ages = steps * (self.progress.updates - versions) + np.arange(width) * steps // width
         self.report.batch = {
-            "batch/policy_lag_mean": round(float(ages.mean()) + (steps - 1) / 2, 2),
-            "batch/policy_lag_max": int((ages + last_steps).max()),
+            "batch/policy_lag_mean": round(float(ages.mean()), 2),
+            "batch/policy_lag_max": int(ages.max()),
         }
-
-
-def _completion(device: torch.device) -> Callable[[], bool]:
-    """Returns a function that tells, without waiting, whether the GPU has done the learner's work so far."""
-    is_done: Callable[[], bool] = torch.cuda.current_stream(device).record_event().query
-    return is_done

@@ -7,8 +7,8 @@ import logging
 import math
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -232,15 +232,6 @@ class MetricsAggregator:
     def timed(self, stage: str) -> AbstractContextManager[None]:
         """Adds the wall time of the ``with`` block to the metric ``time/<stage>_ms``."""
         return self._stopwatches[stage]
-
-    @contextmanager
-    def untimed(self, stage: str) -> Iterator[None]:
-        """Within a block of ``timed(stage)``, leaves the time of this block out."""
-        began = time.perf_counter()
-        try:
-            yield
-        finally:
-            self._stopwatches[stage].total_s -= time.perf_counter() - began
 
     def collecting(self, rollout: Rollout) -> None:
         """Passes the current ``BenchmarkTotals`` to the benchmark hook ``watch``, if that is set."""

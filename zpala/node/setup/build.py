@@ -32,7 +32,6 @@ from zpala.node.setup.sharing_strategy import steps_unevenly, why_no_log_replay
 from zpala.rl.algorithm_lookup import ALGORITHMS, build_algorithm, find_algorithm, network_for, runs_shipped_steps
 from zpala.rl.algorithms.a2c import A2C, A2CSettings
 from zpala.rl.compatibility import refuse_combinations
-from zpala.rl.learning.acting_copy import ActingCopy
 from zpala.rl.learning.algorithm import Algorithm, Context
 from zpala.rl.learning.cuda_graphs import CudaRecorder, GraphExecutor
 from zpala.rl.learning.executor import Executor
@@ -226,9 +225,8 @@ def build_collector(config: Config, updates: Updater, log: ExperienceLog, hosts:
     slots = log.format.spec.num_slots(config.environment.num_envs)
     device = updates.algorithm.device
     if overlaps(config, has_gpu=device.type == "cuda"):
-        acting = ActingCopy(updates.algorithm, create_algorithm(config, log.format.spec, 0, device))
         is_fixed = config.run.deterministic or device.type == "cpu"
-        return OverlappingCollector(updates, log, slots, acting, is_fixed=is_fixed)
+        return OverlappingCollector(updates, log, slots, is_fixed=is_fixed)
     if steps_unevenly(config):
         if updates.algorithm.CAPABILITIES.uneven_steps:
             return AsyncCollector(updates, log, slots)

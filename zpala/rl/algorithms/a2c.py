@@ -12,7 +12,6 @@ an older policy, which V-trace corrects.
 Sources: Mnih et al. 2016 (arXiv 1602.01783), and PAAC of Clemente et al. 2017 (arXiv 1705.04862).
 """
 
-from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise
 from typing import ClassVar, NamedTuple
@@ -23,7 +22,7 @@ from pydantic import Field
 from torch import Tensor
 
 from zpala.rl.learning.algorithm import Context, Statistics
-from zpala.rl.learning.executor import Fixed
+from zpala.rl.learning.executor import Fixed, sleep_until_done
 from zpala.rl.learning.hyperparameters import OptimizerName, ScalingRule, Schedule, value_at
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
 from zpala.rl.learning.policy_gradient_base import (
@@ -109,8 +108,6 @@ class A2C(PolicyGradient):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._lags = context.acts_ahead or context.steps_per_update > 1  # whether older parameters choose the actions
-        # ``update`` calls it after it has given the device its work, and before it waits for the results.
-        self.while_learning: Callable[[], None] = lambda: None
 
     def per_step(self) -> dict[str, PerStep]:
         """Adds the actions' log-probabilities, if the policy changes before it learns from them."""
@@ -155,7 +152,7 @@ class A2C(PolicyGradient):
         variant = optimizer.variant if self._extra is None else (optimizer.variant, self._extra.variant())
         results = self.executor.run(self._steps, inputs, self._fixed(rollout), variant)
         optimizer.count_planned(len(plan))
-        self.while_learning()
+        sleep_until_done(self.device)
         means: list[float] = results.tolist()
         return means
 

@@ -103,7 +103,7 @@ class Context:
         reuse_activations: Whether a built-in algorithm may reuse the activations from acting in its update.
         replay: A replay buffer backed by the experience log. With None, an ``OffPolicy`` creates its own buffer.
         steps_per_update: The number of optimiser steps among which A2C divides a rollout's environments.
-        acts_ahead: Whether a copy of the algorithm acts during ``update``, so that rollouts come from older parameters.
+        acts_ahead: Whether copies of the policy act during ``update``, so that rollouts come from older parameters.
     """
 
     network: Network

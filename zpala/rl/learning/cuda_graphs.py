@@ -43,6 +43,9 @@ class CudaRecorder:
         self.device = device
         self._stream = torch.cuda.Stream(device, priority=priority)  # type: ignore[no-untyped-call]
         self._pool = torch.cuda.graph_pool_handle()
+        # Before PyTorch 2.16, freeing a graph also frees the cuBLAS workspace that the stream's other graphs use (its
+        # issue 193402). So even a failed recording lives as long as the recorder.
+        self._graphs: list[torch.cuda.CUDAGraph] = []
 
     def warm_up[Outputs](self, work: Callable[[], Outputs]) -> Outputs:
         """Runs ``work`` on the CUDA stream that will capture its graph, without capturing it yet."""
@@ -59,6 +62,7 @@ class CudaRecorder:
         The returned function replays the graph, and returns the same tensor objects every time.
         """
         graph = torch.cuda.CUDAGraph()
+        self._graphs.append(graph)
         current = torch.cuda.current_stream(self.device)
         is_inference = torch.is_inference_mode_enabled()
         has_gradients = torch.is_grad_enabled()
@@ -87,7 +91,6 @@ class CudaRecorder:
 @contextmanager
 def _without_garbage_collection() -> Iterator[None]:
     """Disables garbage collection, because freeing another graph would make a recording invalid."""
-    gc.collect()
     was_enabled = gc.isenabled()
     gc.disable()
     try:

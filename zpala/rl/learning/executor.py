@@ -78,6 +78,14 @@ class Executor:
         """Stops any background work."""
 
 
+def sleep_until_done(device: torch.device) -> None:
+    """Waits for the work on a GPU's current stream. Other waits of CUDA spin, and take a core from the environments."""
+    if device.type == "cuda":
+        done = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
+        done.record(torch.cuda.current_stream(device))
+        done.synchronize()
+
+
 def same_tuple_type[Inputs: Arguments](inputs: Inputs, tensors: list[Tensor | None]) -> Inputs:
     """Returns ``tensors`` in the same type of tuple as ``inputs``, which may be a NamedTuple."""
     tuple_type: Any = type(inputs)

@@ -7,9 +7,9 @@ step of the sequence.
 """
 
 import math
+from collections.abc import Container
 from functools import cached_property
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
 
 import torch
 from pydantic import Field
@@ -99,7 +99,7 @@ class PolicyGradient(Algorithm):
             for module in self.network.critic_modules():
                 self.optimizer.add_group(self.flat.span(module), lr_factor=settings.critic_lr_factor)
         self._entropy_coefficient = torch.zeros((), dtype=torch.float32, device=self.device)
-        self._noise: WeakKeyDictionary[Rollout, Tensor] = WeakKeyDictionary()  # Two rollouts may be under way.
+        self._noise = torch.zeros(0, dtype=torch.float32)
         self._evaluation_state: Tensor | None = None  # f32[B, S], the LSTM's state in ``choose``
         self._reward_squares = 0.0  # the sum of the squared rewards so far
         self._reward_count = 0
@@ -148,7 +148,7 @@ class PolicyGradient(Algorithm):
 
     def begin(self, rollout: Rollout, progress: float) -> None:
         """Draws a rollout's noise at once, so that actions don't depend on how they are batched."""
-        self._noise[rollout] = self.policy.noise(rollout.valid.shape, self.generator, self.device)
+        self._noise = self.policy.noise(rollout.valid.shape, self.generator, self.device)
         self._entropy_coefficient.fill_(value_at(self.settings.entropy_coefficient, progress))
 
     def act(self, rollout: Rollout, t: int, start: int, stop: int) -> Tensor:
@@ -165,7 +165,7 @@ class PolicyGradient(Algorithm):
                 state = torch.where(begins.unsqueeze(-1), 0.0, previous_state)
                 rollout.extra[STATES_BEFORE][cells] = state
             observation = self._observation(rollout, t, start, stop)
-            inputs = ActInputs(observation, self._noise[rollout][cells], begins, state)
+            inputs = ActInputs(observation, self._noise[cells], begins, state)
             actions, *stored = self.executor.act(self._act, inputs, {})
             for name, tensor in zip(self._stored_names, stored, strict=True):
                 rollout.extra[name][cells] = tensor
@@ -194,20 +194,8 @@ class PolicyGradient(Algorithm):
 
         ``fixed`` is unused; the ``Executor`` passes it to every function.
         """
-        results: dict[str, Tensor] = {}
-        if inputs.begins is not None and inputs.state is not None:
-            outputs, results[VALUES], results[STATES] = self.network.step(
-                inputs.observation, inputs.begins, inputs.state
-            )
-        elif VALUES in self._stored_names:
-            outputs, results[VALUES] = self.network(inputs.observation)
-        else:
-            outputs = self.network.policies(inputs.observation)
-        draws = self.policy.draw(outputs, inputs.noise)
-        results[DRAWS] = draws
-        if LOG_PROBABILITIES in self._stored_names:
-            results[LOG_PROBABILITIES] = self.policy.evaluate(outputs, draws).log_probabilities
-        return self.policy.actions(draws), *(results[name] for name in self._stored_names)
+        actions, results = sample_actions(self.network, inputs, self._stored_names)
+        return actions, *(results[name] for name in self._stored_names)
 
     def _batch(self, rollout: Rollout) -> ReturnInputs:
         return self._with_values(rollout)._replace(actions=self._draws(rollout), rewards=self._take_rewards(rollout))
@@ -279,6 +267,22 @@ class PolicyGradient(Algorithm):
             if not self.network.state_size:
                 return self.network.forward_pass(observations.flatten(0, 1))
             return self.network.unrolled_pass(observations, fixed[BEGINS], fixed[STATES_BEFORE])
+
+
+def sample_actions(network: ActorCritic, inputs: ActInputs, wanted: Container[str]) -> tuple[Tensor, dict[str, Tensor]]:
+    """Returns sampled actions, and by name at least those of the policy's results that are ``wanted``."""
+    results: dict[str, Tensor] = {}
+    if inputs.begins is not None and inputs.state is not None:
+        outputs, results[VALUES], results[STATES] = network.step(inputs.observation, inputs.begins, inputs.state)
+    elif VALUES in wanted:
+        outputs, results[VALUES] = network(inputs.observation)
+    else:
+        outputs = network.policies(inputs.observation)
+    policy = network.distribution
+    draws = results[DRAWS] = policy.draw(outputs, inputs.noise)
+    if LOG_PROBABILITIES in wanted:
+        results[LOG_PROBABILITIES] = policy.evaluate(outputs, draws).log_probabilities
+    return policy.actions(draws), results
 
 
 def has_extra_loss(algorithm: type[Algorithm]) -> bool:
