@@ -13,7 +13,7 @@ from zpala.cluster.fork_server_preload import preload_nodes
 from zpala.diagnostics.machine_check import examine
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.results.evaluate import EvaluationOptions, evaluate_runs
-from zpala.system.device_choice import choose_device, working_gpus
+from zpala.system.device_choice import FIRST_GPU_VARIABLE, WORKING_GPUS_VARIABLE, choose_device, working_gpus
 
 # PyTorch counts a GPU in both cases.
 OLD_DRIVER = "The NVIDIA driver on your system is too old (found version 12040). Please update your GPU driver"
@@ -42,9 +42,24 @@ def errors(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
 
 def test_the_nodes_of_a_machine_take_its_gpus_in_turn_and_skip_a_broken_one(errors: list[str]) -> None:
     errors += ["", "", OLD_GPU]
-    choices = [choose_device("auto", node) for node in range(5)]
+    choices = [choose_device("auto", node, 5) for node in range(5)]
     assert [choice.device.index for choice in choices] == [0, 1, 0, 0, 1]
     assert not any(choice.why_no_gpu for choice in choices)
+
+
+@pytest.mark.parametrize("broken", range(3))
+@pytest.mark.parametrize("launch", ["by hand", "one run", "two runs of a study"])
+def test_two_nodes_get_the_two_working_gpus_of_three(errors, monkeypatch, broken, launch):
+    errors += [OLD_GPU if index == broken else "" for index in range(3)]
+    working = [index for index in range(3) if index != broken]
+    if launch != "by hand":
+        monkeypatch.setenv(WORKING_GPUS_VARIABLE, " ".join(map(str, working)))
+    indices = []
+    for number in range(2):
+        node, nodes, first = (0, 1, number) if "study" in launch else (number, 2, 0)
+        monkeypatch.setenv(FIRST_GPU_VARIABLE, str(first))
+        indices.append(choose_device("auto", node, nodes).device.index)
+    assert sorted(indices) == working
 
 
 @pytest.mark.parametrize(("name", "indices"), [("cuda", [0, 1, 0]), ("cuda:1", [1, 1, 1])])
@@ -108,7 +123,7 @@ def test_a_requested_gpu_that_does_not_work_is_an_error(
 @pytest.mark.slow
 def test_a_launcher_counts_no_gpu_whose_kernel_fails(errors: list[str]) -> None:
     errors.append("")  # This process counts a GPU, but the child that tries it has none.
-    assert [working_gpus(name, preload_nodes()) for name in ("auto", "cpu", "cuda")] == [0, 0, 1]
+    assert [working_gpus(name, preload_nodes()) for name in ("auto", "cpu", "cuda")] == [[], [], [0]]
 
 
 def test_zpala_status_shows_which_gpus_work(errors: list[str]) -> None:

@@ -104,7 +104,7 @@ class LaunchResult(NamedTuple):
 class StudyFindings(NamedTuple):
     """The findings that the launchers of a study collect together."""
 
-    gpus: dict[str, int]  # see ``LocalPlanner``
+    gpus: dict[str, list[int]]  # see ``LocalPlanner``
     warnings: list[str]  # Python shows each warning only in the first preflight check.
 
 
@@ -345,7 +345,7 @@ class Launcher:
                     return LaunchResult(run, remote.run(received))
             with _local_plan(command, run, resume) as plan, display:
                 display.introduce()
-                plan.variables = dict(self._link.variables) if self._link else {}
+                plan.variables = {**self.planner.variables, **(self._link.variables if self._link else {})}
                 assert self._preflight is not None  # noqa: S101  # see ``_try``
                 children = [
                     LocalBackend(plan, host, config, run, self._preflight, resume=resume) for host in plan.hosts

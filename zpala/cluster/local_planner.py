@@ -13,7 +13,7 @@ from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.machine_facts import device_for, learning_of, this_machine
 from zpala.node.setup.machine_plan import FEW_NODES, Learning, Machine, Workload, plan_machine
 from zpala.node.setup.plan_messages import describe_cost, describe_idle_cores, describe_plan
-from zpala.system.device_choice import working_gpus
+from zpala.system.device_choice import WORKING_GPUS_VARIABLE, working_gpus
 from zpala.system.global_state import torch_threads
 from zpala.transport.topology_files import load_topology
 
@@ -21,15 +21,16 @@ from zpala.transport.topology_files import load_topology
 class LocalPlanner:
     """Reads this machine's resources once, and plans runs on it.
 
-    ``known_gpus`` caches the number of working GPUs by device, because testing them takes seconds.
+    ``known_gpus`` caches the working GPUs by device, because testing them takes seconds.
     """
 
-    def __init__(self, config: Config, preflight: PreflightResult, known_gpus: dict[str, int]) -> None:
+    def __init__(self, config: Config, preflight: PreflightResult, known_gpus: dict[str, list[int]]) -> None:
         self.workload = Workload(config, preflight.spec, preflight.workers, preflight.simulator)
         device = device_for(config, preflight.spec)
         if device not in known_gpus:
             known_gpus[device] = working_gpus(device, preload_nodes())
-        self.machine = this_machine(config, known_gpus[device])
+        self.machine = this_machine(config, len(known_gpus[device]))
+        self.variables = {WORKING_GPUS_VARIABLE: " ".join(map(str, known_gpus[device]))}  # for the nodes
         self.learning = _learning_on(self.machine, self.workload)
 
     def default_nodes(self) -> int:

@@ -6,6 +6,7 @@ PyTorch's own checks are not enough: ``device_count`` includes GPUs whose driver
 
 import os
 import warnings
+from collections import deque
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import NamedTuple
@@ -17,6 +18,7 @@ from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod
 from zpala.system.slurm_allocation import lacks_gpu
 
 FIRST_GPU_VARIABLE = "FIRST_GPU_FROM_ZPALA"  # A study spreads its runs over the GPUs with it.
+WORKING_GPUS_VARIABLE = "WORKING_GPUS_FROM_ZPALA"  # the indices that a launcher has found usable, such as "0 2"
 _CPU = torch.device("cpu")
 
 
@@ -28,17 +30,16 @@ class DeviceChoice(NamedTuple):
     has_failed: bool = False  # whether there are GPUs, but the test kernel has failed on all of them
 
 
-def choose_device(name: str, node: int) -> DeviceChoice:
-    """Chooses the device of the ``node``-th node on this machine, and makes it the current CUDA device.
+def choose_device(name: str, node: int, nodes: int = 1) -> DeviceChoice:
+    """Chooses the device of the ``node``-th of this machine's ``nodes``, and makes it the current CUDA device.
 
     Raises Error if ``name``, the value of ``node.device``, asks for a GPU that doesn't work.
     """
-    node += int(os.environ.get(FIRST_GPU_VARIABLE, "0"))
     if name == "auto":
-        choice = _choose_automatically(node)
+        choice = _choose_automatically(node, nodes)
     else:
-        count = torch.cuda.device_count() if name == "cuda" else 0
-        choice = DeviceChoice(torch.device("cuda", node % count) if count else torch.device(name))
+        gpus = _preferred_gpus(node, nodes) if name == "cuda" else []
+        choice = DeviceChoice(gpus[0] if gpus else torch.device(name))
         if problem := try_device(choice.device):
             raise Error(f"node.device: {name} can't be used: {problem}. Use --device cpu.")
     if choice.device == _CPU:  # The first backward pass counts the GPUs, and warns of their driver.
@@ -48,24 +49,25 @@ def choose_device(name: str, node: int) -> DeviceChoice:
     return choice
 
 
-def working_gpus(name: str, start_method: StartMethod) -> int:
-    """Returns the number of GPUs that the nodes of a launcher can use, if ``name`` is their ``node.device``.
+def working_gpus(name: str, start_method: StartMethod) -> list[int]:
+    """Returns the indices of the GPUs that the nodes of a launcher can use, if ``name`` is their ``node.device``.
 
     The test kernels run in a child process, because CUDA would keep memory on every GPU until this process ends.
     """
     count = 0 if name == "cpu" or (name == "auto" and lacks_gpu()) else torch.cuda.device_count()
     if not count or name != "auto":  # A node that insists on a GPU reports its failure itself.
-        return count
-    with ChildProcess(_send_working_count, start_method=start_method) as child, suppress(EOFError):
+        return list(range(count))
+    with ChildProcess(_send_working_gpus, start_method=start_method) as child, suppress(EOFError):
         if child.connection.poll(START_LIMIT_S):
-            return int(child.connection.recv())
-    return 0
+            return list(child.connection.recv())
+    return []
 
 
-def _send_working_count(connection: Connection) -> None:
+def _send_working_gpus(connection: Connection) -> None:
     warnings.simplefilter("ignore")  # The nodes say why they use the CPU.
-    devices = [torch.device("cuda", index) for index in range(torch.cuda.device_count())]
-    connection.send(sum(not try_device(device) for device in devices))
+    connection.send(
+        [index for index in range(torch.cuda.device_count()) if not try_device(torch.device("cuda", index))]
+    )
 
 
 def try_device(device: torch.device) -> str:
@@ -88,16 +90,30 @@ def why_gpu_is_missing() -> str:
     return f"PyTorch finds {torch.cuda.device_count()} CUDA device(s)"
 
 
-def _choose_automatically(node: int) -> DeviceChoice:
-    """Assigns a machine's GPUs to its nodes round-robin. A node whose GPU fails tries the next one."""
-    count = torch.cuda.device_count()
-    if not count:
+def _preferred_gpus(node: int, nodes: int) -> list[torch.device]:
+    """Returns the GPUs in the order in which a node tries them: its own, those of no other node, and the rest.
+
+    The ``nodes`` take the GPUs in turn, and skip those that their launcher has found unusable.
+    """
+    indices = [*map(int, os.environ.get(WORKING_GPUS_VARIABLE, "").split())] or [*range(torch.cuda.device_count())]
+    if not indices:
+        return []
+    first = int(os.environ.get(FIRST_GPU_VARIABLE, "0"))
+    spare = deque(range(nodes, len(indices)))
+    spare.rotate(-node)
+    turns = [node, *spare, *range(node + 1, node + len(indices))]
+    return [
+        torch.device("cuda", index) for index in dict.fromkeys(indices[(first + turn) % len(indices)] for turn in turns)
+    ]
+
+
+def _choose_automatically(node: int, nodes: int) -> DeviceChoice:
+    if not torch.cuda.device_count():
         return DeviceChoice(_CPU, why_gpu_is_missing())
     if lacks_gpu():
         return DeviceChoice(_CPU, "Slurm has allocated no GPU; --device cuda takes one anyway")
     problem = ""
-    for turn in range(node, node + count):
-        device = torch.device("cuda", turn % count)
+    for device in _preferred_gpus(node, nodes):
         problem = try_device(device)
         if not problem:
             return DeviceChoice(device)

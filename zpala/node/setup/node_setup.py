@@ -31,7 +31,15 @@ from zpala.node.setup.ignored_settings import (
     warn_of_ignored_settings,
 )
 from zpala.node.setup.machine_facts import device_for, learning_of, this_machine
-from zpala.node.setup.machine_plan import NODES_MAX, MachinePlan, Workload, nodes_for_budget, plan_machine, plan_node
+from zpala.node.setup.machine_plan import (
+    CUDA_BYTES,
+    NODES_MAX,
+    MachinePlan,
+    Workload,
+    nodes_for_budget,
+    plan_machine,
+    plan_node,
+)
 from zpala.node.setup.plan_messages import describe_cost, describe_idle_cores, describe_plan
 from zpala.node.setup.preflight import check_environment, inherited_preflights
 from zpala.node.setup.rendezvous_client import ThreadedRendezvousClient
@@ -118,7 +126,7 @@ class NodeSetup:
         stack.callback(self.preflight.close)
         self.spec = self.preflight.spec
         config = self.requested = with_task_preset(config, preset_for(config, self.spec))
-        self._device_choice = choose_device(device_for(config, self.spec), position)
+        self._device_choice = choose_device(device_for(config, self.spec), position, nodes_here)
         self.device = self._device_choice.device
         self._workload = Workload(config, self.spec, self.preflight.workers, self.preflight.simulator)
         self.plan = plan_node(self._workload, cores, nodes, self.host.num_envs, has_gpu=self.device.type == "cuda")
@@ -315,7 +323,8 @@ class NodeSetup:
         """Logs the resources of the node's Slurm job, and warns in one line about those that are insufficient."""
         settings = self.config.environment
         workers = self.plan.started_workers
-        needed_mb = (NODE_BYTES + workers * WORKER_BYTES) // 2**20
+        cuda_bytes = CUDA_BYTES if self.device.type == "cuda" else 0
+        needed_mb = (NODE_BYTES + cuda_bytes + workers * WORKER_BYTES) // 2**20
         memory_mb = total_bytes() // 2**20
         is_idle = self.config.node.device == "auto" and lacks_gpu() and torch.cuda.device_count()
         _log.info("Slurm has allocated %d core(s) and %d MB", cores, memory_mb, extra=DETAIL)
