@@ -18,9 +18,9 @@ from zpala.rl.algorithms.dqn import DQN
 from zpala.rl.algorithms.nstep_q import NStepQ
 from zpala.rl.algorithms.ppo import PPO
 from zpala.rl.algorithms.sac import SAC
-from zpala.rl.learning.algorithm import Algorithm, Capabilities, Context
+from zpala.rl.learning.algorithm import Algorithm, Capabilities, Context, overridden_methods
 from zpala.rl.learning.hyperparameters import AlgorithmSettings
-from zpala.rl.learning.policy_gradient_base import PolicyGradient, has_extra_loss
+from zpala.rl.learning.policy_gradient_base import PolicyGradient
 from zpala.rl.models.networks import ActorCritic, Network, build_network
 from zpala.rl.models.settings import NetworkConfig
 from zpala.rl.models.user_network import unshared, why_not_flat
@@ -91,18 +91,19 @@ def find_algorithm(name: str) -> type[Algorithm]:
     return algorithm_class
 
 
+def own_methods(name: str) -> set[str]:
+    """Returns the methods in which the algorithm ``name`` differs from the shipped one that it extends, if any."""
+    algorithm_class = find_algorithm(name)
+    base = next((base for base in algorithm_class.__mro__ if base in ALGORITHMS.values()), Algorithm)
+    return overridden_methods(algorithm_class, base)
+
+
 def runs_shipped_steps(name: str) -> bool:
-    """Returns whether the algorithm ``name`` is a shipped one, or only adds a term to the loss of one.
+    """Returns whether the algorithm ``name`` is a shipped one, apart from its settings and a term in the loss.
 
     Only then are CUDA graphs, overlap and the reuse of activations known to leave its results unchanged.
     """
-    algorithm_class = find_algorithm(name)
-    if name in ALGORITHMS or not has_extra_loss(algorithm_class):
-        return name in ALGORITHMS
-    base = PPO if issubclass(algorithm_class, PPO) else A2C
-    functions = inspect.getmembers(base, inspect.isfunction)
-    methods = {method for method, _ in functions if not method.startswith("__")} - {"extra_loss"}
-    return all(getattr(algorithm_class, method, None) is getattr(base, method) for method in methods)
+    return own_methods(name) <= {"extra_loss"}
 
 
 def network_for(

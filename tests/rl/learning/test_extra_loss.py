@@ -154,6 +154,7 @@ def test_ppo_on_a_gpu_follows_the_python_values_of_the_hook(cuda, name):
 
 def test_another_override_turns_the_fast_paths_off(subclass):
     assert runs_shipped_steps(EXAMPLE)
+    assert runs_shipped_steps(subclass(zpala.A2C, DEFAULTS={"environment.num_envs": 4}))
     assert not runs_shipped_steps(subclass(RewardPrediction, update=lambda *arguments: None))
 
 

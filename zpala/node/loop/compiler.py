@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any
 
 from zpala.config.sections import Config
 from zpala.errors import Error, Interrupted
-from zpala.rl.algorithm_lookup import ALGORITHMS
+from zpala.rl.algorithm_lookup import own_methods
 from zpala.rl.learning.executor import Arguments, Executor, Fixed, Recordable
 from zpala.rl.models.flat_parameters import FlatParameters
 from zpala.rl.models.settings import NETWORK_NAMES
@@ -91,7 +91,7 @@ def _obstacle(config: Config) -> str | None:
 
     The user's own code is never compiled: a trace would miss everything in it but the arithmetic.
     """
-    if config.algorithm.name not in ALGORITHMS:
+    if own_methods(config.algorithm.name):
         return "the algorithm is your own"
     if config.network.name not in NETWORK_NAMES:
         return "the network is your own"

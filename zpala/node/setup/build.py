@@ -29,8 +29,15 @@ from zpala.node.reporting.metrics import MetricsAggregator
 from zpala.node.setup.experience_log import log_replay_bytes
 from zpala.node.setup.ignored_settings import refuse_unusable_network
 from zpala.node.setup.sharing_strategy import steps_unevenly, why_no_log_replay
-from zpala.rl.algorithm_lookup import ALGORITHMS, build_algorithm, find_algorithm, network_for, runs_shipped_steps
-from zpala.rl.algorithms.a2c import A2C, A2CSettings
+from zpala.rl.algorithm_lookup import (
+    ALGORITHMS,
+    build_algorithm,
+    find_algorithm,
+    network_for,
+    own_methods,
+    runs_shipped_steps,
+)
+from zpala.rl.algorithms.a2c import A2CSettings
 from zpala.rl.compatibility import refuse_combinations
 from zpala.rl.learning.algorithm import Algorithm, Context
 from zpala.rl.learning.cuda_graphs import CudaRecorder, GraphExecutor
@@ -104,9 +111,9 @@ def create_algorithm(
 def _steps_per_update(config: Config) -> int:
     """Returns the number of A2C's optimiser steps per rollout. Several need A2C's own methods, because of V-trace."""
     settings = config.algorithm
-    algorithm_class = find_algorithm(settings.name)
-    is_a2c = all(getattr(algorithm_class, name) is getattr(A2C, name) for name in ("act", "per_step", "update"))
-    return settings.steps_per_update(config.environment.num_envs) if is_a2c and isinstance(settings, A2CSettings) else 1
+    if not isinstance(settings, A2CSettings) or own_methods(settings.name) & {"act", "per_step", "update"}:
+        return 1
+    return settings.steps_per_update(config.environment.num_envs)
 
 
 def overlaps(config: Config, *, has_gpu: bool) -> bool:

@@ -15,6 +15,7 @@ Nodes average only the parameters. A checkpoint and a node that joins late also 
 attributes that the algorithm names in ``keep``.
 """
 
+import inspect
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
@@ -163,7 +164,7 @@ class Algorithm(ABC):
         # later base class declares.
         bases: list[Any] = [base for base in cls.__mro__ if "_has_lapsed_capabilities" not in vars(base)]
         declaring_class = next(base for base in bases if "CAPABILITIES" in vars(base))
-        if any(getattr(cls, method) is not getattr(declaring_class, method, None) for method in ("begin", "act")):
+        if overridden_methods(cls, declaring_class) & {"begin", "act"}:
             cls.CAPABILITIES = Capabilities(
                 heads=declaring_class.CAPABILITIES.heads, one_step=declaring_class.CAPABILITIES.one_step
             )
@@ -348,6 +349,13 @@ class Algorithm(ABC):
 
     def _to_device(self, tensor: Tensor) -> Tensor:
         return tensor.to(self.device, non_blocking=True)
+
+
+def overridden_methods(subclass: type, base: type) -> set[str]:
+    """Returns the names of the methods in which ``subclass`` differs from ``base``, without special ones."""
+    owner = base if issubclass(base, Algorithm) else Algorithm  # A mixin may declare the capabilities.
+    methods = (name for name, _ in inspect.getmembers(owner, inspect.isfunction) if not name.startswith("__"))
+    return {name for name in methods if getattr(subclass, name) is not getattr(base, name, None)}
 
 
 def reseed(algorithm: Algorithm, seed: int) -> None:
