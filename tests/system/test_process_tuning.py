@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from zpala.system.process_tuning import keep_freed_memory, with_low_priority
+from zpala.system.process_tuning import keep_freed_memory, with_batch_threads
 
 MMAP_THRESHOLD, TRIM_THRESHOLD = -3, -1  # glibc's malloc.h
 
@@ -31,11 +31,14 @@ def test_a_refused_threshold_is_lowered_or_nothing_is_changed(largest: int, acce
     assert settings == accepted
 
 
-def test_only_the_threads_of_the_created_object_get_a_low_priority() -> None:
-    def priority_of_a_new_thread() -> int:
-        with ThreadPoolExecutor(1) as thread:
-            return thread.submit(os.nice, 0).result()
+def test_only_the_threads_of_the_created_object_are_batch_threads_and_they_keep_their_priority() -> None:
+    def scheduling() -> tuple[int, int]:
+        return os.sched_getscheduler(0), os.nice(0)
 
-    before = os.nice(0)
-    assert with_low_priority(priority_of_a_new_thread) == min(before + 10, 19)
-    assert os.nice(0) == before
+    def scheduling_of_a_new_thread() -> tuple[int, int]:
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(scheduling).result()
+
+    before = scheduling()
+    assert with_batch_threads(scheduling_of_a_new_thread) == (os.SCHED_BATCH, before[1])
+    assert scheduling() == before

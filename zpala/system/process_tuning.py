@@ -16,7 +16,6 @@ from zpala.system.cgroups import available_cores, reserved_cores
 # The longest time that a thread keeps the GIL. It is short, so that the proxy thread answers within
 # milliseconds.
 SWITCH_INTERVAL_S = 0.0002
-_LOW_PRIORITY = 10
 _TRIM_THRESHOLD = -1  # M_TRIM_THRESHOLD and M_MMAP_THRESHOLD of glibc's malloc.h
 _MMAP_THRESHOLD = -3
 _LARGEST_KEPT_BYTES = (2**30, 2**25)  # older glibc refuses more than half of a 64 MiB heap
@@ -50,11 +49,19 @@ def flush_denormals() -> None:
     torch.set_flush_denormal(True)
 
 
-def with_low_priority[Result](create: Callable[[], Result]) -> Result:
-    """Returns ``create()``. The threads that it starts yield their cores to the other threads of this process."""
-    # Each thread has its own priority, which new threads inherit and only root can raise again.
-    with ThreadPoolExecutor(1, initializer=os.nice, initargs=(_LOW_PRIORITY,)) as thread:
-        return thread.submit(create).result()
+def with_batch_threads[Result](create: Callable[[], Result]) -> Result:
+    """Returns ``create()``. The threads that it starts never preempt the thread that wakes them.
+
+    That thread may hold the GIL. A lower priority would do the same, but would also yield to other programs.
+    """
+
+    def create_as_batch_thread() -> Result:
+        with suppress(OSError):  # A sandbox may forbid it.
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # New threads inherit the policy.
+        return create()
+
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(create_as_batch_thread).result()
 
 
 def keep_freed_memory(mallopt: Callable[[int, int], int] | None = None) -> None:

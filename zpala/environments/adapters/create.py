@@ -26,7 +26,7 @@ from zpala.environments.wrapping.wrappers import wrap, wrap_agents, wrapper_labe
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.action_spaces import Box
 from zpala.system.global_state import preserve_global_state
-from zpala.system.process_tuning import with_low_priority
+from zpala.system.process_tuning import with_batch_threads
 from zpala.system.user_code.pickled_objects import registrations_of
 from zpala.system.user_code.signatures import signature_of
 
@@ -87,7 +87,7 @@ def create_simulator(
     """Creates one environment instance inside its wrappers. Call it in the thread that will step it.
 
     ``num_envs`` is the size of a vector environment, and ``threads`` applies only to Atari games. With
-    ``yields_cores``, these threads don't delay the thread that chooses actions for other games meanwhile.
+    ``yields_cores``, these threads don't interrupt the threads that choose actions meanwhile.
     """
     named = resolve(settings.id)
     if isinstance(named, AtariGame):
@@ -97,7 +97,7 @@ def create_simulator(
             raise UnsupportedEnvironment("action_memory doesn't work for Atari games, whose frames are stacked instead")
         if is_vector(settings):
             games = partial(atari_vector, named.rom, num_envs, threads, settings)
-            return AtariVectorAdapter(with_low_priority(games) if yields_cores else games(), settings)
+            return AtariVectorAdapter(with_batch_threads(games) if yields_cores else games(), settings)
         with _constructing(settings.id):
             return SingleAtariAdapter(named.rom, settings)
     if settings.life_loss:
