@@ -9,7 +9,7 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -70,6 +70,7 @@ from zpala.runs.manifest import add_revision, continuing_run, newest_manifest
 from zpala.runs.metrics_log import MetricsLog
 from zpala.runs.wandb_upload import WandbUpload
 from zpala.system.command_start import command_started_at
+from zpala.system.cuda_libraries import loading_libraries
 from zpala.system.logging_setup import DETAIL, restore_loggers
 from zpala.system.signals import SAME_SIGNAL_S
 from zpala.system.threads import ThreadErrorCollector
@@ -231,7 +232,8 @@ class Node:
         algorithm = setup.algorithm
         self._updates = build_updates(self._config, algorithm, self.report, self._directory.faults_path)
         self._collector = build_collector(self._config, self._updates, self._log, len(self._hosts))
-        observations = self._start_environments()
+        with loading_libraries(algorithm.device) if setup.spec.atari else nullcontext():
+            observations = self._start_environments()
         loaded = () if setup.initial is None else setup.initial.parameters
         if setup.earlier is None and not any(name.startswith(STATISTICS) for name in loaded):
             algorithm.network.inputs.start(observations.to(algorithm.device))
