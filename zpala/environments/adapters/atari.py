@@ -2,7 +2,7 @@
 
 import math
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 import gymnasium
@@ -40,29 +40,49 @@ class _Referee:
     """
 
     def __init__(self, settings: EnvironmentConfig, count: int) -> None:
-        self.idle_steps = np.zeros(count, np.int64)
+        self._steps = 0
+        self._began_at = [0] * count  # for each game, the step before its episode
+        self._active_at = [0] * count  # for each game, the step of its last reward, lost life or reset
         self._life_loss = settings.life_loss
         self._idle_steps_max = STUCK_FRAMES / atari_arguments(settings).frames_per_step
         if "max_num_frames_per_episode" in settings.args:  # The user follows a protocol of their own.
             self._idle_steps_max = math.inf
 
-    def judge(self, row: EnvStepOutputs, lives_before: Any, lives: Any) -> NDArray[np.bool_]:
-        """Marks stuck games as truncated in ``row``, and returns a mask of them.
+    def judge(self, row: EnvStepOutputs, lives_before: Any, lives: Any, ended: Collection[int]) -> list[int]:
+        """Marks stuck games as truncated in ``row``, and returns them. The games ``ended`` have finished an episode.
 
         With ``environment.life_loss``, it also marks each lost life as terminated.
         """
-        # When an episode has ended, ``lives`` may already belong to the next one. Some games (Qbert)
-        # have 0 lives for a few frames before the episode ends. That counts as one end, not two, as
-        # in OpenAI baselines' EpisodicLifeEnv.
-        ended = row.terminated | row.truncated
-        lost_life = (lives < lives_before) & (lives > 0) & ~ended
-        self.idle_steps = np.where(ended | lost_life | (row.raw_reward != 0), 0, self.idle_steps + 1)
-        stuck = self.idle_steps >= self._idle_steps_max
-        terminal = lost_life & self._life_loss
-        row.terminated[terminal] = True
-        row.truncated[stuck] = True
-        row.final_observation[terminal | stuck] = row.next_observation[terminal | stuck]
+        self._steps += 1
+        # In most steps, hardly any game has an event. Loops over those few cost less than masks of all games.
+        for game in (*row.raw_reward.nonzero()[0].tolist(), *ended):
+            self._active_at[game] = self._steps
+        for game in (lives < lives_before).nonzero()[0].tolist():
+            # When an episode has ended, ``lives`` may already belong to the next one. Some games (Qbert)
+            # have 0 lives for a few frames before the episode ends. That counts as one end, not two, as
+            # in OpenAI baselines' EpisodicLifeEnv.
+            if lives[game] > 0 and game not in ended:
+                self._active_at[game] = self._steps
+                if self._life_loss:
+                    row.terminated[game] = True
+                    row.final_observation[game] = row.next_observation[game]
+        stuck = self._since(self._active_at, self._idle_steps_max)
+        for game in stuck:
+            row.truncated[game] = True
+            row.final_observation[game] = row.next_observation[game]
         return stuck
+
+    def began(self, games: Iterable[int]) -> None:
+        for game in games:
+            self._active_at[game] = self._began_at[game] = self._steps
+
+    def longer_than(self, steps: float) -> list[int]:
+        """Returns the games that have made at least this number of steps since ``began``."""
+        return self._since(self._began_at, steps)
+
+    def _since(self, moments: list[int], steps: float) -> list[int]:
+        latest = self._steps - steps
+        return [game for game, moment in enumerate(moments) if moment <= latest] if min(moments) <= latest else []
 
 
 def atari_vector(rom: str, num_envs: int, num_threads: int, settings: EnvironmentConfig) -> VectorEnv[Any, Any, Any]:
@@ -88,30 +108,31 @@ class AtariVectorAdapter(VectorEnvAdapter):
         super().__init__(env)
         self._referee = _Referee(settings, env.num_envs)
         self._max_episode_steps = settings.max_episode_steps or math.inf
-        self._lengths = np.zeros(env.num_envs, np.int64)
 
     def reset(self, seeds: Sequence[int] = ()) -> Any:
         observations, self._info = self.env.reset(seed=np.array(seeds))
-        self._lengths[:] = self._referee.idle_steps[:] = 0
+        self._referee.began(range(self.env.num_envs))
         return observations
 
     def step(self, actions: NDArray[Any], row: EnvStepOutputs) -> StepResult:
         lives_before = self._info["lives"]
         outcome = super().step(actions, row)
-        self._lengths = np.where(row.terminated | row.truncated, 0, self._lengths + 1)
-        stuck = self._referee.judge(row, lives_before, self._info["lives"])
-        cut_off = stuck | (self._lengths >= self._max_episode_steps)
-        if not cut_off.any():
+        referee = self._referee
+        stuck = referee.judge(row, lives_before, self._info["lives"], outcome.ended)
+        referee.began(outcome.ended)
+        cut_off = sorted({*stuck, *referee.longer_than(self._max_episode_steps)})
+        if not cut_off:
             return outcome
         row.truncated[cut_off] = True
         row.final_observation[cut_off] = row.next_observation[cut_off]
-        observations, self._info = self.env.reset(options={"reset_mask": cut_off})
-        for i in np.flatnonzero(cut_off):
+        reset_mask = np.isin(np.arange(self.env.num_envs), cut_off)
+        observations, self._info = self.env.reset(options={"reset_mask": reset_mask})
+        for i in cut_off:
             self.format.pack(observations[i], row.next_observation[i : i + 1])
         self._observations = observations
-        self._lengths[cut_off] = self._referee.idle_steps[cut_off] = 0
-        ended = {**outcome.ended, **{i: {} for i in np.flatnonzero(cut_off).tolist()}}
-        return outcome._replace(ended=ended, warning=STUCK if stuck.any() else "")
+        referee.began(cut_off)
+        ended = {**outcome.ended, **{i: {} for i in cut_off}}
+        return outcome._replace(ended=ended, warning=STUCK if stuck else "")
 
 
 class SingleAtariAdapter(SingleEnvAdapter):
@@ -128,13 +149,13 @@ class SingleAtariAdapter(SingleEnvAdapter):
         self._referee = _Referee(settings, 1)
 
     def reset(self, seeds: Sequence[int] = ()) -> Any:
-        self._referee.idle_steps[:] = 0
+        self._referee.began([0])
         return super().reset(seeds)
 
     def step(self, actions: NDArray[Any], row: EnvStepOutputs) -> StepResult:
         lives_before = self._emulator.lives()
         outcome = super().step(actions, row)
-        if self._referee.judge(row, lives_before, self._emulator.lives()).any():
+        if self._referee.judge(row, lives_before, np.array([self._emulator.lives()]), outcome.ended):
             return outcome._replace(ended={0: {}}, warning=STUCK)
         return outcome
 

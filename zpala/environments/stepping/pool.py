@@ -251,7 +251,7 @@ class EnvironmentPool:
         return self.take_episodes()
 
     def delegate(self, group: ActorEnvGroup, task: Callable[[], object]) -> None:
-        """Queues ``task`` for the thread of ``group``, where it may call ``step_in_actor``. Don't mix it with ``send``."""
+        """Queues ``task`` for the thread of ``group``. It steps with ``step_in_actor``, and nobody may ``send``."""
         group.actor.delegate(task)
 
     def delegated_results(self) -> list[tuple[ActorEnvGroup, Any]]:

@@ -101,8 +101,7 @@ class _Player:
                 if t == 0:
                     cells.observations.numpy()[...] = last.next_observation
                 parameters, cells.version[...] = newest()
-                begins = last.terminated | last.truncated | ~last.valid
-                for name, values in self._policy.act(parameters, cells.observations, cells.noise, begins).items():
+                for name, values in self._policy.act(parameters, cells.observations, cells.noise, last).items():
                     cells.chosen[name][...] = values
                 episodes += self._pool.step_in_actor(self._group, cells.chosen[ACTIONS], cells.outputs)
                 self._last = cells.outputs

@@ -19,7 +19,7 @@ from zpala.rl.learning.cuda_graphs import WARM_UP_RUNS, CudaRecorder, GraphExecu
 from zpala.rl.learning.executor import Executor, Fixed
 from zpala.rl.learning.policy_gradient_base import STATES, STATES_BEFORE, ActInputs, PolicyGradient, sample_actions
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.rollout import Rollout
+from zpala.rl.rollout import EnvStepOutputs, Rollout
 
 HIGH_PRIORITY = -1
 ACTIONS = "actions"
@@ -56,7 +56,8 @@ class ActingPolicy:
         self._noise_array = self._noise.numpy()
         self._begins_array = self._begins.numpy()
         self._result_arrays = {name: tensor.numpy() for name, tensor in self._results.items()}
-        self._record(example.observations[-1, columns])
+        self._observations = example.observations[-1, columns].to(device, copy=True)
+        self._record()
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
@@ -64,42 +65,45 @@ class ActingPolicy:
             yield
 
     def act(
-        self, parameters: Tensor, observations: Tensor, noise: NDArray[np.float32], begins: NDArray[np.bool_]
+        self, parameters: Tensor, observations: Tensor, noise: NDArray[np.float32], last_step: EnvStepOutputs
     ) -> Mapping[str, NDArray[Any]]:
         """Returns the ``ACTIONS`` and the step's values for ``Rollout.extra``, which are valid until the next call.
 
-        ``parameters`` is a flat vector that the device has finished writing, and that never changes. ``begins`` marks
-        the first ``observations`` of episodes. ``noise`` comes from ``Distribution.noise``.
+        ``parameters`` is a flat vector that the device has finished writing, and that never changes. ``noise`` comes
+        from ``Distribution.noise``. An LSTM's state is reset where an episode has ended in the ``last_step``.
         """
         if parameters is not self._loaded:
             self._parameters.copy_(parameters)
             self._loaded = parameters
         self._noise_array[...] = noise
-        self._begins_array[...] = begins
-        self._run(observations)
+        if self._state is not None:
+            self._begins_array[...] = last_step.terminated | last_step.truncated | ~last_step.valid
+        self._observations.copy_(observations, non_blocking=True)
+        self._run()
         return self._result_arrays
 
-    def _record(self, observations: Tensor) -> None:
+    def _record(self) -> None:
         """Records the graph now, because two threads can't record at once."""
         if self._stream is not None:
             self._stream.wait_stream(torch.cuda.current_stream(self._device))
             with self.in_use():
                 for _ in range(WARM_UP_RUNS + 1):
-                    self._run(observations)
+                    self._run()
 
-    def _run(self, observations: Tensor) -> None:
-        self._executor.run(self._step, (observations,), {})
+    def _run(self) -> None:
+        self._executor.run(self._step, (), {})
         if self._stream is not None:
             self._has_acted.record(self._stream)
             self._has_acted.synchronize()
 
-    def _step(self, inputs: tuple[Tensor], fixed: Fixed) -> None:
+    def _step(self, inputs: tuple[()], fixed: Fixed) -> None:
         begins = state = None
         if self._state is not None:
             begins = self._begins.to(self._device, non_blocking=True)
             state = torch.where(begins.unsqueeze(-1), 0.0, self._state)
         noise = self._noise.to(self._device, non_blocking=True)
-        actions, results = sample_actions(self._network, ActInputs(*inputs, noise, begins, state), self._results)
+        step = ActInputs(self._observations, noise, begins, state)
+        actions, results = sample_actions(self._network, step, self._results)
         results[ACTIONS] = actions
         if self._state is not None and state is not None:
             results[STATES_BEFORE] = state
