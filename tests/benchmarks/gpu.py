@@ -45,7 +45,7 @@ PONG = ROOT / "examples/pong.toml"
 BREAKOUT_BUDGET = 5_000_000
 CURVE_POINTS = 40
 CHECKS_LIMIT_S = 200
-EMULATORS_SHARE = 0.8  # A node should make at least this share of its emulators' rate.
+EMULATORS_SHARE = 0.9  # A node should make at least this share of its emulators' rate.
 
 
 def checks(seed):
@@ -85,10 +85,12 @@ def launch(options, limit_s, level=np.inf):
     with tempfile.TemporaryDirectory() as folder, closing(Path(folder, "output").open("w+")) as output:
         command = [*ZPALA, "launch", *map(str, options), "--run-dir", f"{folder}/run", "--set", "run.log_interval_s=1"]
         metrics, rows, reached = NewRows(Path(folder, "run/nodes/n0")), [], None
+        free_bytes = [torch.cuda.mem_get_info()[0]]
         began = time.monotonic()
         with subprocess.Popen(command, cwd=ROOT, stdout=output, stderr=output) as process:
             while process.poll() is None and time.monotonic() - began < limit_s and reached is None:
                 time.sleep(0.2)
+                free_bytes.append(torch.cuda.mem_get_info()[0])
                 for row in metrics.read():
                     if "cluster_env_steps" in row:
                         rows.append(row | {"seen_s": round(time.monotonic() - began, 1)})
@@ -111,6 +113,7 @@ def launch(options, limit_s, level=np.inf):
         "plan": next(line for line in lines if line.startswith("plan")),
         "start_s": round(rows[0]["seen_s"] - rows[0]["time_s"], 1),
         "sps": round((last["cluster_env_steps"] - first["cluster_env_steps"]) / (last["time_s"] - first["time_s"])),
+        "gpu_memory_mb": round((free_bytes[0] - min(free_bytes)) / 1e6),
         "reached_s": reached and reached["seen_s"],
         "reached_env_steps": reached and reached["cluster_env_steps"],
         "medians": {name: round(statistics.median(row[name] for row in rows if name in row), 2) for name in names},

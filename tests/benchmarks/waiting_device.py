@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-# The device's times, after an H200.
+# The device's times are estimates.
 ACT_S = 0.0003  # a graph without a backward pass
 OPTIMIZER_STEP_S = 0.0009
 FACTORISATION_S = 0.002
