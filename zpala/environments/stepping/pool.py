@@ -102,6 +102,14 @@ class ActorEnvGroup:
         return any(retry_state.is_up for retry_state in self.retry_states)
 
     @property
+    def is_restarting(self) -> bool:
+        """After a reply, whether the group restarts an instance while others run.
+
+        Its step is then held back: the restart may kill the shared worker, which truncates the others' episodes.
+        """
+        return self.request is not None and self.is_up
+
+    @property
     def is_ready(self) -> bool:
         """Whether the group can be stepped: its actor thread is idle, and any of its environments is running."""
         return self.request is None and self.is_up
@@ -279,8 +287,7 @@ class EnvironmentPool:
                 with self._lock:
                     self._take_reply(group, reply)
                     episodes += self.take_episodes()
-                if not (group.request is not None and group.is_up):
-                    group.is_stepping = False
+                group.is_stepping &= group.is_restarting
             elif group.is_up or any(other.is_up for other in self.groups):
                 return episodes
             else:
@@ -463,9 +470,7 @@ class EnvironmentPool:
             self._take_reply(group, self._reply_of(actor))
             if group.request is not None:
                 actor.send(group.request, None)
-            # Hold the step back while the group restarts an instance: the restart may kill the shared worker, which
-            # truncates the episodes of the other instances.
-            if group.is_stepping and not (group.request is not None and group.is_up):
+            if group.is_stepping and not group.is_restarting:
                 group.is_stepping = False
                 finished.append(group)
         self._check_calls(self._threads.now())
