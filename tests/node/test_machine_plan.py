@@ -296,7 +296,7 @@ def test_small_networks_for_vectors_stay_on_the_cpu(task: str, settings: dict[st
 @pytest.mark.parametrize(
     ("cores", "gpus", "settings", "expected"),
     [
-        (16, 1, {}, "1 node, 64 games, 2 groups"),
+        (16, 1, {}, "1 node, 96 games, 3 groups"),
         (4, 1, {}, "1 node, 32 games, 2 groups"),
         (16, 1, {"environment.num_envs": 128}, "1 node, 128 games, 4 groups"),
         (2, 1, {}, "1 node, 16 games, 2 groups"),

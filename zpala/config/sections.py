@@ -276,8 +276,8 @@ class NodeConfig(Section):
     games_per_core: int = Field(
         0,
         ge=0,
-        description="With a GPU and overlap, play at least this number of Atari games for each core, but at most 64 "
-        "in all. A preset's value doesn't apply if you give a number of environments.",
+        description="With a GPU and overlap, play at least this number of Atari games for each core, but at most 96 "
+        "in all, or 64 with peers. A preset's value doesn't apply if you give a number of environments.",
     )
     threads: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         "auto",

@@ -54,7 +54,7 @@ def test_the_nodes_of_all_variants_get_equal_cores():
     assert plan_study(demands, parallel=1) == StudyPlan(1, 4, 4)
 
 
-@pytest.mark.parametrize(("gpus", "cores", "kept"), [(0, 4, None), (1, 4, 4), (1, 16, 8)])
+@pytest.mark.parametrize(("gpus", "cores", "kept"), [(0, 4, None), (1, 4, 4), (1, 16, 12)])
 def test_later_commands_keep_the_cores_that_decide_the_number_of_games(gpus, cores, kept):
     demand = demand_of("breakout", 4, Machine(16, gpus, 64 * GB), nodes=1)
     assert cores_for_equal_environments([demand], cores) == kept

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from zpala.node.setup.machine_plan import (
+    GAMES_MAX,
     NODES_PER_GPU,
     WORKER_STEP_S,
     Learning,
@@ -106,7 +107,9 @@ def _cores_of_node(machine: Machine, workload: Workload) -> int:
     node = plan_node(workload, machine.cores, 1, has_gpu=machine.gpus > 0)
     cores = 1 if config.node.threads == "auto" else config.node.threads
     if machine.gpus and spec.atari:
-        cores = max(cores, node.environments // GAMES_PER_CORE)
+        # The plan's games beyond ``GAMES_MAX`` only fill cores that another run would use better.
+        most = max(GAMES_MAX, config.node.num_envs or config.environment.num_envs)
+        cores = max(cores, min(node.environments, most) // GAMES_PER_CORE)
     # Simulators that can share a process need no core each. Neither do those that mostly wait.
     is_busy = simulator.computes and not simulator.can_share and (simulator.step_s or 0.0) >= WORKER_STEP_S
     if config.environment.cores or (workers and is_busy):

@@ -28,8 +28,9 @@ NODES_MAX = 16  # On Atari, more nodes save little time.
 # PPO learns some tasks worse with more than 64 simulators.
 FEW_NODES = 4
 NODES_PER_GPU = 4  # for nodes that can keep only a few cores busy
-GAMES_MAX = 64  # More games make the policy lag further and start later, while Python limits the node's speed anyway.
-GROUP_GAMES = 32  # Each step of a group costs the node's only Python thread the same time, so groups are large.
+GAMES_MAX = 64  # More games would mean more optimiser steps between two exchanges.
+LONE_GAMES_MAX = 96  # Two groups keep 16 cores busy while the third gets its actions. More would only add lag.
+GROUP_GAMES = 32  # Each step of a group holds the GIL equally long, so groups are large.
 GAME_BYTES = 3_300_000
 CUDA_BYTES = 2_000_000_000  # the main memory that CUDA's libraries take in each node
 BUDGET_PER_NODE = 625_000  # With fewer env_steps each, nodes end far below the return of one node on Breakout.
@@ -124,7 +125,7 @@ def plan_node(
         workers = parallel
     environments = given_envs or own_environments(config.with_workers(workers), spec, run_nodes, cores)
     if given_envs is None and has_gpu and _fills_cores(workload):
-        environments = _games_for(config, cores, environments)
+        environments = _games_for(config, cores, run_nodes, environments)
     threads = cores if spec.images else 1
     if config.node.threads != "auto":
         threads = config.node.threads
@@ -240,13 +241,14 @@ def _fills_cores(workload: Workload) -> bool:
     return workload.spec.atari and is_vector(config.environment) and overlaps(config, has_gpu=True)
 
 
-def _games_for(config: Config, cores: int, least: int) -> int:
+def _games_for(config: Config, cores: int, run_nodes: int, least: int) -> int:
     """Returns enough games for the ``cores``, as a multiple of an optimiser step's."""
     per_step: int = getattr(config.algorithm, "envs_per_step")  # noqa: B009
     # The result of a deterministic run must not depend on the machine.
     if config.run.deterministic:
         return least
-    return max(least, min(config.node.games_per_core * cores, GAMES_MAX) // per_step * per_step)
+    most = LONE_GAMES_MAX if run_nodes == 1 else GAMES_MAX
+    return max(least, min(config.node.games_per_core * cores, most) // per_step * per_step)
 
 
 def _fits_simulators_to_cores(workload: Workload) -> bool:
