@@ -13,12 +13,13 @@ from zpala.callback import Callback
 from zpala.cluster.launch import choose_nodes, launch, settings_of_launch
 from zpala.cluster.plan import RemoteOptions
 from zpala.cluster.study.launch import launch_study
+from zpala.cluster.study.stored import study_in
 from zpala.config.cli_options import OPTIONS
 from zpala.config.precedence import load_config
 from zpala.config.python_values import as_settings, to_builtin_types
 from zpala.config.sections import Config
 from zpala.config.settings_source import SettingsSource
-from zpala.config.study import find_study
+from zpala.config.study import STUDY_FILE, Study, find_study
 from zpala.config.toml_files import file_source
 from zpala.config.validation import hint_for_option
 from zpala.errors import ConfigError, Error, ExitCode, RunDirectoryError, describe_status
@@ -34,7 +35,7 @@ from zpala.results.video import record_video
 from zpala.runs.checkpoints import result_path
 from zpala.runs.directory import node_directories
 from zpala.runs.metrics_log import read_rows
-from zpala.runs.study import STUDY_FILE, read_study
+from zpala.runs.study import read_study
 from zpala.runs.trained_models import load_trained
 from zpala.system.command_start import mark_command_start
 from zpala.system.paths import user_path
@@ -559,7 +560,8 @@ def train(
     zpala stores it in the run, with the current values of the variables that it uses.
 
     Args:
-        run_file: A TOML file with settings. With ``resume=True``, the run directory instead.
+        run_file: A TOML file with settings, or the folder of a study to continue or extend. With
+            ``resume=True``, the run directory instead.
         envs: The environments of a study, which has one run for each environment, seed and variant.
         seeds: The seeds of a study, such as ``range(1, 6)``.
         variants: The variants of a study by name, the baseline first. Each is a dict with short names as in
@@ -590,7 +592,7 @@ def train(
         resume: True continues the run whose directory is ``run_file``. False always starts a new
             run. By default, the call continues the last run with the same settings, code and nodes,
             unless that run has finished or is still running.
-        trust: With ``resume=True``, whether to execute the code that the run names, even if you
+        trust: With ``resume=True`` or a study's folder, whether to execute the code that the run names, even if you
             have not trained the run on this machine.
         **options: Frequent settings by their short names. See ``TrainOptions``.
 
@@ -622,7 +624,6 @@ def train(
     values = {**(settings or {}), **_options_as_settings(options)}
     nodes = to_builtin_types("nodes", nodes)
     file = None if run_file is None else Path(run_file)
-    source = None if resume or file is None else file_source(file)
     machines = RemoteOptions(
         peers=None if peers is None else user_path(peers),
         python=None if python is None else os.fspath(python),
@@ -639,7 +640,12 @@ def train(
     if isinstance(seeds, Iterable) and not isinstance(seeds, str | range):
         seeds = to_builtin_types("seeds", list(seeds))
     given = {"envs": envs, "seeds": seeds, "variants": variants, "parallel": parallel, "nodes": nodes}
-    study = find_study(source, values, SettingsSource("", given, {}))
+    source = None
+    if file is not None and (file / STUDY_FILE).exists():
+        study: Study | None = study_in(file, values, SettingsSource("", given, {}), trust=trust)
+    else:
+        source = None if resume or file is None else file_source(file)
+        study = find_study(source, values, SettingsSource("", given, {}))
     if study is not None:
         folder, status = launch_study(study, machines, resume=resume, repeat="repeat the call", load=_load_values)
         assert folder is not None  # noqa: S101  # The study has a name.
@@ -650,9 +656,9 @@ def train(
             config, nodes=choose_nodes(nodes, machines, config.run.directory, earlier_nodes), resume=True
         )
     else:
-        config, overrides = _load_values(source, values)
+        config, _ = _load_values(source, values, {})
         chosen = choose_nodes(nodes, machines, None)
-        config = settings_of_launch(config, source, overrides, chosen, resume=resume)
+        config = settings_of_launch(config, chosen, resume=resume)
         run, status = launch(config, nodes=chosen, resume=resume)
     if status == ExitCode.INTERRUPTED:
         raise KeyboardInterrupt
@@ -661,13 +667,15 @@ def train(
     return Run(run)
 
 
-def _load_values(run_file: SettingsSource | None, values: Mapping[str, object]) -> tuple[Config, Mapping[str, object]]:
+def _load_values(
+    run_file: SettingsSource | None, values: Mapping[str, object], places: Mapping[str, str]
+) -> tuple[Config, Mapping[str, object]]:
     """Returns the settings of ``run_file`` with a program's ``values``, and these values with TOML's types."""
     overrides = as_settings(values)
-    config = load_config(run_file, overrides)
+    config = load_config(run_file, overrides, places)
     if registered := _registered_environment(config, overrides):
         overrides |= registered
-        config = load_config(run_file, overrides)
+        config = load_config(run_file, overrides, places)
     return config, overrides
 
 

@@ -48,7 +48,7 @@ def test_a_dry_run_prints_the_plan_and_creates_nothing(
     status, out, _ = run("launch", "--env", "ALE/Breakout-v5", "--dry-run")
     assert (status, out.replace("\N{MULTIPLICATION SIGN}", "x")) == (
         0,
-        "plan: 16 nodes x 4 games x 2 threads on 32 cores; preset pala for images\n",
+        "a2c for 10,000,000 env_steps\nplan: 16 nodes x 4 games x 2 threads on 32 cores; preset pala for images\n",
     )
     assert not list(tmp_path.iterdir())
 
@@ -213,7 +213,7 @@ def test_launch_refuses_a_replay_beyond_the_memory_of_all_its_nodes(
 @pytest.mark.slow
 def test_the_launcher_and_config_show_name_the_tasks_preset(run, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    plan = run("launch", "--env", "Pendulum-v1", "--dry-run")[1].splitlines()[0]
+    plan = run("launch", "--env", "Pendulum-v1", "--dry-run")[1].splitlines()[1]
     assert plan.endswith(f"; preset {CONTINUOUS_PRESET} for continuous actions")
     assert f'preset = "{CONTINUOUS_PRESET}"' in run("config", "show", "--env", "Pendulum-v1")[1]
 

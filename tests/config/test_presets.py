@@ -42,7 +42,7 @@ def test_presets_set_no_field_that_a_run_file_could_not_unset() -> None:
         ({"environment.id": "qbert", "algorithm.lr": 1e-3}, "pala"),
         ({"preset": "gala"}, "gala"),
         ({"algorithm.name": "a2c"}, None),
-        ({"network.name": "nature_cnn"}, None),
+        ({"network.name": "nature_cnn"}, "pala"),
         ({"environment.id": "ale_py:ALE/Pong-v5"}, "pala"),
         ({"environment.id": "CartPole-v1"}, None),
     ],
@@ -65,7 +65,7 @@ def test_only_atari_games_get_life_loss_clipping_and_a_fading_bonus(name: str, t
     assert not other.algorithm.clip_rewards
     assert not getattr(other.algorithm, "entropy_bonus_below", None)
     assert getattr(other.algorithm, "scale_rewards", False) == (other.algorithm.name in ("a2c", "ppo"))
-    assert load_config(write(tmp_path, other.to_toml()), {}).to_toml() == other.to_toml()
+    assert load_config(write(tmp_path, other.to_toml()), {}).values() == other.values()
 
 
 def test_the_user_can_give_any_game_the_learner_of_atari() -> None:

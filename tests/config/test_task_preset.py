@@ -1,21 +1,27 @@
 """The kind of task chooses the preset, and a run keeps the choice with which it began."""
 
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 from gymnasium import spaces
+from hypothesis import HealthCheck, settings
+from hypothesis import given as given_by_hypothesis
+from hypothesis import strategies as st
 
 from tests.node.test_run_choice import start_run
 from tests.results.test_evaluate import parameters_of, save
 from zpala.cluster.launch import settings_of_launch
 from zpala.config import task_preset
-from zpala.config.precedence import load_config
-from zpala.config.task_preset import is_preset_open, preset_for, with_task_preset
+from zpala.config.precedence import CHOOSING, DERIVED, load_config
+from zpala.config.settings_source import SettingsSource
+from zpala.config.task_preset import preset_for, with_task_preset
 from zpala.config.toml_files import toml_source
 from zpala.environments.settings import SimulatorProfile
 from zpala.environments.spaces.storage_format import spec_of
+from zpala.errors import ConfigError
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.node.setup.build import check_parts
 from zpala.node.setup.machine_plan import Learning, Machine, Workload, plan_machine
@@ -58,7 +64,7 @@ def launch_of(config, spec, **manifest):
 
 
 def repeated(spec, given):
-    config = settings_of_launch(load_config(None, TASK | given), None, TASK | given, None, resume=None)
+    config = settings_of_launch(load_config(None, TASK | given), None, resume=None)
     return with_task_preset(config, preset_for(config, spec))
 
 
@@ -83,11 +89,62 @@ def test_the_spaces_choose_the_preset(spec, preset):
     assert ("small_cnn" in check_parts(config, spec).describe()) == (preset == "pala")
 
 
-@pytest.mark.parametrize(
-    "given", [{"algorithm.name": "a2c"}, {"algorithm.lr": 0.1}, {"network.lstm_size": 8}, {"preset": None}]
-)
-def test_a_setting_of_the_learner_declines_the_preset(given):
-    assert chosen(PIXELS, given).preset is None
+@pytest.mark.parametrize("env", ["Task-v0", "ALE/Pong-v5"])
+@pytest.mark.parametrize("given", [{"algorithm.name": "a2c"}, {"preset": "none"}, {"preset": None}])
+def test_a_named_algorithm_or_no_preset_gives_the_plain_defaults(given, env):
+    assert chosen(PIXELS, given | {"environment.id": env}).values() == load_config(None, {}).values() | {
+        "environment.id": env
+    }
+
+
+def test_no_preset_wins_over_that_of_the_run_file():
+    assert load_config(toml_source('preset = "gala"', "run.toml"), {"preset": "none"}) == load_config(None, {})
+
+
+TASKS = [("ALE/Pong-v5", PIXELS), ("Task-v0", PIXELS), ("Task-v0", CONTROL), ("Task-v0", UNBOUNDED)]
+TASKS += [("Pendulum-v1", UNBOUNDED), ("Task-v0", spec_of("task", VECTOR, CHOICE))]
+VALUES = [True, False, None, 0, 1, 3, 64, 100_000, 0.25, [8], [0.5, 0.0], "10m", "relu", "adam", "nature_cnn", "cpu"]
+VALUES += ["ring", "all", "auto", "mine.py:Mine", ["mine.py:Mine"], ["old"], {"size": 3}, {"env/cost": "<= 1"}]
+
+
+@settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
+@given_by_hypothesis(st.sampled_from(TASKS), st.booleans(), st.data())
+def test_an_option_changes_only_its_setting_and_those_derived_from_it(task, is_in_file, data):
+    env, spec = task
+    before = chosen(spec, {"environment.id": env}).values()
+    name = data.draw(st.sampled_from(sorted(before.keys() - {*CHOOSING, "environment.id"})))
+    for value in data.draw(st.permutations(VALUES)):
+        file = SettingsSource("run.toml", {name: value} if is_in_file else {}, {})
+        try:
+            config = load_config(file, {"environment.id": env} | ({} if is_in_file else {name: value}))
+            after = with_task_preset(config, preset_for(config, spec)).values()
+        except ConfigError:
+            continue
+        assert after.keys() == before.keys()
+        assert {key for key in after if after[key] != before[key]} <= {name, *DERIVED.get(name, ())}
+        if after != before:
+            return
+
+
+def test_the_manual_lists_the_derived_settings():
+    rows = (Path(__file__).parents[2] / "examples/docs/reference/presets.md").read_text().splitlines()
+    for name, derived in DERIVED.items():
+        (row,) = [row for row in rows if row.startswith(f"| `{name}`")]
+        assert all(other in row for other in derived)
+
+
+@pytest.mark.parametrize("name", ["algorithm.target_update_weight", "algorithm.batch_size"])
+def test_a_setting_that_the_chosen_algorithm_lacks_is_refused(name):
+    assert chosen(CONTROL, {name: 1}).values()[name] == 1
+    for spec in (PIXELS, UNBOUNDED, spec_of("task", VECTOR, CHOICE)):
+        with pytest.raises(ConfigError, match=rf"--set {name}: .* --algorithm"):
+            chosen(spec, {name: 1})
+
+
+def test_a_path_stays_if_the_environment_changes_the_working_directory(monkeypatch, tmp_path):
+    config = load_config(None, {"environment.id": "mine.py:make"})
+    monkeypatch.chdir("/")
+    assert with_task_preset(config, "pala").environment.id == f"{tmp_path}/mine.py:make"
 
 
 @pytest.mark.parametrize("preset", ["ppo-mujoco", "sac-simulator"])
@@ -105,11 +162,12 @@ def test_a_chosen_preset_leaves_the_task_and_the_budget_alone(preset, monkeypatc
 @pytest.mark.parametrize("is_stored", [False, True])
 def test_the_nodes_of_a_launcher_read_its_choice_and_make_none(spec, is_stored):
     config = chosen(spec, {})
-    assert config.run.total_env_steps == 1_000_000
+    assert config.run.total_env_steps == (100_000 if spec is CONTROL else 1_000_000)
     of_node = load_config(toml_source(config.to_toml(), "config.toml"), {}, is_stored=is_stored)
     assert of_node.values() == config.values()
     assert of_node.has_given_num_envs == config.has_given_num_envs
-    assert not is_preset_open(of_node)
+    assert not of_node.given.is_preset_open
+    assert (of_node.given.source.values == TASK) == is_stored
 
 
 @pytest.mark.parametrize("cores", [2, 32])
@@ -144,7 +202,8 @@ def test_a_subclass_of_a2c_gets_the_preset_of_its_baseline_but_keeps_its_own_def
     [(PIXELS, {}), (CONTROL, {}), (PIXELS, {"environment.id": "ALE/Pong-v5", "algorithm.name": "mine.py:Mine"})],
 )
 def test_a_run_from_before_the_choice_continues_without_a_preset(spec, given, named):
-    run = start_run(launch_of(chosen(spec, given | named | {"preset": None}), spec, task_preset=None))
+    first = chosen(spec, given | named | {"preset": None})
+    run = start_run(launch_of(first, spec, task_preset=None, given=TASK | given))
     config = repeated(spec, given | named)
     assert config.preset is None
     assert choose_run(launch_of(config, spec), ResumeMode.UNFINISHED) == run
@@ -188,6 +247,36 @@ def test_fine_tuning_keeps_the_preset_of_the_earlier_run(given):
     given = pendulum | given | {"run.init_from": "old"}
     assert repeated(CONTROL, given).preset == first.preset
     assert repeated(CONTROL, given | {"algorithm.name": "a2c", "run.init_state": False}).preset is None
+
+
+@pytest.mark.parametrize("learner", [{"algorithm.name": "ppo"}, {"preset": "ppo-cartpole"}])
+def test_fine_tuning_takes_the_algorithm_and_the_network_unless_the_user_names_others(learner):
+    def learning(config):
+        return config.algorithm, config.network
+
+    spec = spec_of("task", VECTOR, CHOICE)
+    source = {"environment.id": "CartPole-v1", "algorithm.epochs": 3, "network.hidden_sizes": [8], **learner}
+    first = chosen(spec, source)
+    save(Path("old"), "n0", first, parameters_of(first, 0))
+    given = {"environment.id": "CartPole-v1", "run.init_from": "old"}
+    assert learning(repeated(spec, given)) == learning(first)
+    assert learning(repeated(spec, given | {"algorithm.name": "a2c"})) == (
+        load_config(None, {}).algorithm,
+        first.network,
+    )
+    assert repeated(spec, given | {"network.name": "mlp"}).network.hidden_sizes == (64, 64)
+
+    run = start_run(launch_of(repeated(spec, given), spec))
+    shutil.rmtree("old")
+    assert choose_run(launch_of(repeated(spec, given), spec), ResumeMode.UNFINISHED) == run
+
+
+def test_fine_tuning_asks_for_the_code_of_its_source():
+    given = {"environment.id": "CartPole-v1", "algorithm.name": "mine.py:Mine"}
+    first = chosen(PIXELS, given | {"preset": None})
+    save(Path("old"), "n0", first, parameters_of(first, 0))
+    with pytest.raises(ConfigError, match=r"mine\.py:Mine.* --algorithm"):
+        repeated(PIXELS, {"run.init_from": "old"})
 
 
 @pytest.mark.parametrize(("given", "env_steps"), [({}, None), ({"run.total_env_steps": 5000}, 5000)])

@@ -42,7 +42,7 @@ def test_a_schedule_that_is_none_is_rejected(schedule: str) -> None:
     ],
 )
 def test_a_setting_in_the_wrong_place_is_shown_its_place(key: str, words: str) -> None:
-    assert error_of(overrides={key: 1}) == f"--set {key}: {words}"
+    assert error_of(overrides={"preset": "none", key: 1}) == f"--set {key}: {words}"
 
 
 @pytest.mark.parametrize("name", ["pp", "mine.py", ":Mine"])

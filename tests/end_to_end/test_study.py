@@ -56,6 +56,9 @@ def test_a_stopped_study_saves_its_runs_and_starts_no_more(processes, tmp_path, 
     assert launcher.end() == status, launcher.text
     assert all(map(newest_state, nodes))
     assert not (tmp_path / "study/seed-3").exists()
+    watcher = processes("status", "study")
+    watcher.end()
+    assert "study/seed-3: not started" in watcher.text
     assert re.search(rf"continue: .*zpala {re.escape(shlex.join(command))}$", launcher.text, re.MULTILINE)
 
 
@@ -77,3 +80,6 @@ def test_python_trains_a_study_of_its_own_classes(monkeypatch, tmp_path):
     assert [run.variant for run in read_study(study.path)] == ["baseline", "idea"]
     assert [len(list(run.path.glob("nodes/*"))) for run in study.runs().values()] == [1, 2]
     assert max(study.runs()["idea", "CartPole-v1", 3].metrics()["cluster_env_steps"]) >= 200
+    assert list(zpala.train("runs/latest", seeds=[4]).runs()) == [
+        (variant, "CartPole-v1", seed) for variant in variants for seed in (3, 4)
+    ]

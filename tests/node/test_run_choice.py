@@ -63,6 +63,7 @@ def start_run(
     reason: str = "signal",
     resume: ResumeMode = ResumeMode.UNFINISHED,
     steps: int = 100,
+    state: dict[str, object] | None = None,
     **process: object,
 ) -> Path:
     """Leaves the files of a node that has trained until ``reason``. ``process`` replaces entries of its run.json."""
@@ -75,7 +76,7 @@ def start_run(
     (node / "metrics.jsonl").write_text("{}\n")
     add_revision(node, started.manifest)
     content = CheckpointContent(
-        {"x": np.zeros(1, np.float32)}, {}, {"finish_reason": reason, "cluster_env_steps": steps}
+        {"x": np.zeros(1, np.float32)}, {}, {"finish_reason": reason, "cluster_env_steps": steps, **(state or {})}
     )
     CheckpointFolder(node / "checkpoints", node.name).write(content)
     return run

@@ -1,6 +1,6 @@
 """Runs that earlier releases really wrote open, play and resume; ``older_formats/write.py`` has trained them.
 
-Format 5 is from the commit 014fc4da with Python 3.11, and format 6 from 9c319059 with Python 3.14.
+Format 5 is from the commit 014fc4da with Python 3.11, format 6 from 9c319059 and format 7 from 5daa475e with 3.14.
 """
 
 import json
@@ -18,12 +18,14 @@ import torch
 import zpala
 from tests.end_to_end.processes import Processes, log_of
 from tests.environments.pools import started
-from tests.runs.older_formats.write import RUNS, actions, observations
+from tests.runs.older_formats.write import RUNS, STUDY, actions, observations
 from zpala.cli.results import export
 from zpala.cluster.launch import settings_of_launch
 from zpala.config.precedence import load_config
+from zpala.config.sections import Config
 from zpala.errors import ConfigError, ExitCode, RunDirectoryError
 from zpala.node.setup.experience_log import read_earlier_runs
+from zpala.node.setup.run_choice import has_finished
 from zpala.node.state.init_from import weights
 from zpala.rl.models.networks import build_network
 from zpala.runs.checkpoints import archived_paths, best_checkpoint, load_checkpoint
@@ -45,6 +47,7 @@ def lr(progress):
 PALA = {"environment.id": "game.py:Dot", "preset": "pala", "network.freeze": "trunk.convolution3"}
 every_format = pytest.mark.parametrize("project", sorted(ARCHIVES), indirect=True)
 format_5 = pytest.mark.parametrize("project", [5], indirect=True)
+format_7 = pytest.mark.parametrize("project", [7], indirect=True)
 every_run = pytest.mark.parametrize("name", RUNS)
 
 
@@ -79,13 +82,13 @@ def as_numbered_run() -> Path:
 def repeated(**changes: object) -> dict[str, object]:
     """Returns the settings of the command that began the run of pala, with ``changes``."""
     overrides = {**PALA, **{name.replace("__", "."): value for name, value in changes.items()}}
-    return settings_of_launch(load_config(None, overrides), None, overrides, None, resume=None).values()
+    return settings_of_launch(load_config(None, overrides), None, resume=None).values()
 
 
 def test_every_earlier_format_has_real_runs() -> None:
     assert sorted(ARCHIVES) == list(range(OLDEST_FORMAT, FORMAT_VERSION)), "see older_formats/write.py"
     assert OLDEST_FORMAT == 5
-    assert sum(file.stat().st_size for file in ARCHIVES.values()) < 2.5e6 * len(ARCHIVES)
+    assert max(file.stat().st_size for file in ARCHIVES.values()) < 3e6
 
 
 @every_format
@@ -140,7 +143,7 @@ def test_a_resumed_run_has_the_settings_and_checksums_that_it_began_with(project
     assert stored.differences(now) == {}
     state = load_checkpoint(Path("runs", name, "nodes/n0")).summary
     assert (now.task, now.evaluation_task) == (state.task, state.evaluation_task)
-    assert not now.samples_actions
+    assert now.samples_actions == (name == "pala" and stored.format_version >= 7)
     added = {key: value for key, value in now.settings.items() if key not in stored.settings}
     assert added.items() <= load_config(None, {"algorithm.name": config.algorithm.name}).values().items()
 
@@ -150,6 +153,43 @@ def test_the_repeated_command_of_pala_has_the_settings_of_its_run(project: dict[
     resumed = make_manifest(settings_for_resuming(Path("runs/pala"), {}, trust=True), None)
     as_numbered_run()
     assert resumed.learning() == resumed.model_copy(update={"settings": repeated()}).learning()
+
+
+@format_7
+def test_a_run_whose_option_declined_the_preset_continues_without_one(project: dict[str, Any]) -> None:
+    def settings(given: dict[str, object]) -> Config:
+        return settings_of_launch(load_config(None, {"environment.id": "Pendulum-v1", **given}), None, resume=None)
+
+    stored = stored_manifest("tuned")
+    run = Path("runs/tuned").rename(f"runs/Pendulum-v1__default__s1__{platform.node().partition('.')[0]}__001")
+    config = settings({"algorithm.lr": 1e-3, "network.hidden_sizes": [8]})
+    assert (config.run.directory, config.algorithm.name) == (run, "a2c")
+    assert stored.differences(make_manifest(config, None)) == {}
+    assert settings({"algorithm.lr": 1e-3}).given.is_preset_open
+
+
+@format_7
+def test_sac_keeps_its_earlier_default_budget(project: dict[str, Any]) -> None:
+    given = {"environment.id": "Pendulum-v1", "algorithm.name": "sac", "run.directory": "runs/sac"}
+    assert settings_of_launch(load_config(None, given), None, resume=None).run.total_env_steps == 1_000_000
+
+
+@pytest.mark.slow
+@format_7
+@pytest.mark.parametrize(
+    "call", [STUDY | {"run_dir": "runs/study"}, {"run_file": "runs/study"}], ids=["call", "folder"]
+)
+def test_a_study_continues_with_its_settings(project: dict[str, Any], call: dict[str, Any]) -> None:
+    finished = files_in("runs/study/baseline/CartPole-v1/seed-1")
+    began = {name: stored_manifest(f"study/{name}/CartPole-v1/seed-1") for name in STUDY["variants"]}
+    study = zpala.train(**call)
+    assert files_in("runs/study/baseline/CartPole-v1/seed-1") == finished
+    assert len(study.runs()) == 4
+    for (variant, _, _), run in study.runs().items():
+        assert began[variant].differences(read_revisions(run / "nodes/n0")[-1]).keys() <= {"run.seed"}
+        assert has_finished(run.path)
+    assert "resuming from" in log_of(study / "low/CartPole-v1/seed-1/nodes/n0")
+    assert "low" in study.evaluate(episodes=2).table()
 
 
 @format_5

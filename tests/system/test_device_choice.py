@@ -13,7 +13,7 @@ from zpala.cluster.fork_server_preload import preload_nodes
 from zpala.diagnostics.machine_check import examine
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.results.evaluate import EvaluationOptions, evaluate_runs
-from zpala.system.device_choice import choose_device, working_gpus
+from zpala.system.device_choice import PLANNED_GPU_VARIABLE, choose_device, working_gpus
 
 # PyTorch counts a GPU in both cases.
 OLD_DRIVER = "The NVIDIA driver on your system is too old (found version 12040). Please update your GPU driver"
@@ -53,6 +53,13 @@ def test_nodes_that_insist_on_a_gpu_share_one_only_if_they_name_it(
 ) -> None:
     errors += ["", ""]
     assert [choose_device(name, node).device.index for node in range(3)] == indices
+
+
+def test_a_node_that_was_planned_for_a_gpu_does_not_take_the_cpu(errors: list[str], monkeypatch) -> None:
+    errors.append("CUDA error: out of memory")
+    monkeypatch.setenv(PLANNED_GPU_VARIABLE, "1")
+    with pytest.raises(Error, match=r"out of memory.*--device cpu"):
+        choose_device("auto", 0)
 
 
 @pytest.mark.parametrize(("error", "ending"), [(OLD_DRIVER, "(found version 12040)"), (OLD_GPU, "on the device")])

@@ -8,7 +8,7 @@ import typer
 from zpala.cli.generated_options import with_settings
 from zpala.cli.parameters import Json, RunFile
 from zpala.config.precedence import load_config
-from zpala.config.task_preset import is_preset_open, preset_for, with_task_preset
+from zpala.config.task_preset import preset_for, with_task_preset
 from zpala.config.toml_files import preset_names
 from zpala.errors import ConfigError, EnvironmentFailed, ExitCode
 from zpala.settings_base import as_integer
@@ -77,8 +77,10 @@ def config_show(run_file: RunFile = None, *, overrides: dict[str, object]) -> No
     algorithm, but leaves out most other settings that have their defaults. If the task
     chooses the preset, the environment is started once.
     """
-    config = load_config(run_file, overrides)
-    if is_preset_open(config) and "id" in config.environment.model_fields_set:
+    from zpala.node.setup.earlier_runs import with_model_of_source
+
+    config = with_model_of_source(load_config(run_file, overrides))
+    if config.given.is_preset_open and "environment.id" in config.given.source.values:
         from zpala.environments.stepping.preflight import find_format
 
         try:
@@ -87,7 +89,7 @@ def config_show(run_file: RunFile = None, *, overrides: dict[str, object]) -> No
             _log.warning("these settings lack any preset that the task would choose: %s", error)
         else:
             config = with_task_preset(config, preset_for(config, spec))
-    print_result(config.to_toml(everything=False).rstrip())
+    print_result(with_task_preset(config, None).to_toml(everything=False).rstrip())
 
 
 def presets() -> None:

@@ -54,7 +54,14 @@ def status(
             print_result("\nzpala status runs/latest shows the nodes of the newest run.")
         return
     from zpala.cluster import status as cluster_status
+    from zpala.runs.study import started_runs, unstarted_runs
 
+    paths = [peers, *(more or ())]
+    if not (watch or as_json):
+        for run in (run for path in paths for run in unstarted_runs(path)):
+            print_result(f"{run}: not started")
+        if not any(map(started_runs, paths)):
+            return
     peers, *more = _runs_in(peers, more)
     render = cluster_status.as_json if as_json else cluster_status.as_text
     if more and (watch or as_json):

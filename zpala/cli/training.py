@@ -15,7 +15,7 @@ from zpala.cli.parameters import RunFile, Trust, path_option
 from zpala.cli.variants import parse_variants
 from zpala.config.precedence import load_config
 from zpala.config.settings_source import SettingsSource
-from zpala.config.study import find_study
+from zpala.config.study import STUDY_FILE, Study, find_study
 from zpala.config.toml_files import file_source
 from zpala.errors import ConfigError
 from zpala.runs.directory import ResumeMode
@@ -200,12 +200,18 @@ def launch(
     from zpala.system.child_process import kill_fork_server
     from zpala.system.signals import end_on_signals
 
-    source = None if resume or run_file is None else file_source(run_file)
     tables = parse_variants(variants or ())
     given = {"envs": envs, "seeds": seeds, "variants": tables or None, "parallel": parallel, "nodes": nodes}
     options = {"envs": "--envs", "seeds": "--seeds", "variants": "--variant", "parallel": "--parallel", "nodes": "-n"}
     options |= {f"variants.{name}": f"--variant {name}" for name in tables}
-    study = find_study(source, overrides, SettingsSource("", given, options))
+    source = None
+    if run_file is not None and (run_file / STUDY_FILE).exists():
+        from zpala.cluster.study.stored import study_in
+
+        study: Study | None = study_in(run_file, overrides, SettingsSource("", given, options), trust=trust)
+    else:
+        source = None if resume or run_file is None else file_source(run_file)
+        study = find_study(source, overrides, SettingsSource("", given, options))
     if study is not None and study.run_file == source and not (envs or variants):
         study = replace(study, name="")  # Commands that differ in their settings must not share a folder.
     # Until there are nodes to stop, these signals end the command at once. Ctrl-C is not among
@@ -252,7 +258,7 @@ def launch(
         settings = load_config(source, overrides)
     chosen = choose_nodes(nodes, machines, settings.run.directory if resume else None, earlier_nodes)
     if not resume:
-        settings = settings_of_launch(settings, source, overrides, chosen, resume=resume)
+        settings = settings_of_launch(settings, chosen, resume=resume)
     if dry_run and not (isinstance(chosen, RemoteOptions) and chosen.jobs):
         print_plan(settings, nodes=chosen, resume=resume)
         return

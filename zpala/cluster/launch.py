@@ -23,7 +23,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zpala.cluster.action_executor import NodeActionExecutor
 from zpala.cluster.control_loop import ControlLoop, signals
-from zpala.cluster.env_preflight import EnvPreflightReport, preflight_as_job, preflight_here, skipped_preflight
+from zpala.cluster.env_preflight import (
+    EnvPreflightReport,
+    Findings,
+    preflight_as_job,
+    preflight_here,
+    skipped_preflight,
+)
 from zpala.cluster.fork_server_preload import preload_nodes
 from zpala.cluster.launch_display import RunProgressDisplay
 from zpala.cluster.local_backend import LocalBackend
@@ -49,13 +55,13 @@ from zpala.cluster.slurm.submission import JobLimitReached, check_run_path, rele
 from zpala.cluster.slurm_launch import SlurmLaunch
 from zpala.cluster.ssh_launch import SshLaunch, check_logins
 from zpala.cluster.timeouts import stop_limit_s
+from zpala.config.budgets import describe_budget
 from zpala.config.sections import Config
-from zpala.config.settings_source import SettingsSource
 from zpala.config.study import NODES_MAX
 from zpala.config.task_preset import describe_preset, with_task_preset
 from zpala.errors import ConfigError, Error, ExitCode, RunDirectoryError
 from zpala.gossip.hosts import Host, parse_hosts
-from zpala.node.setup.earlier_defaults import Command, with_earlier_defaults
+from zpala.node.setup.earlier_runs import Command, with_earlier_runs
 from zpala.node.setup.ignored_settings import advice_on_algorithm
 from zpala.node.setup.plan_messages import PLAN_PREFIX
 from zpala.node.setup.run_choice import Invocation, choose_run, earlier_launch, has_finished, origin_of_launch
@@ -78,6 +84,7 @@ from zpala.runs.directory import (
 )
 from zpala.runs.manifest import DataFile, Manifest, make_manifest
 from zpala.runs.rendezvous import facts_of, hosts_of, new_facts, written_by_owner
+from zpala.system.device_choice import PLANNED_GPU_VARIABLE
 from zpala.system.signals import exit_status_after, signal_name
 from zpala.system.stdio import own_stdout, print_result
 from zpala.system.tables_and_progress import progress
@@ -99,13 +106,6 @@ class LaunchResult(NamedTuple):
 
     run: Path
     status: int
-
-
-class StudyFindings(NamedTuple):
-    """The findings that the launchers of a study collect together."""
-
-    gpus: dict[str, int]  # see ``LocalPlanner``
-    warnings: list[str]  # Python shows each warning only in the first preflight check.
 
 
 class StudyLink(NamedTuple):
@@ -167,17 +167,11 @@ def _check_ray_options(machines: RemoteOptions) -> None:
 
 
 def settings_of_launch(
-    config: Config,
-    run_file: Path | SettingsSource | None,
-    overrides: Mapping[str, object],
-    nodes: int | RemoteOptions | None,
-    *,
-    resume: bool | None,
-    seeds: Sequence[int] = (),
+    config: Config, nodes: int | RemoteOptions | None, *, resume: bool | None, seeds: Sequence[int] | None = None
 ) -> Config:
-    """Returns ``config``, which ``run_file`` and ``overrides`` gave, with the defaults of the run that it continues.
+    """Returns ``config`` with the settings that it takes from the run that it continues or starts from.
 
-    With ``seeds``, that is the numbered run of any of them.
+    Only a study has ``seeds``. It may continue the numbered run of any of them.
     """
     if not isinstance(nodes, RemoteOptions):
         launcher = LaunchMethod.LOCAL
@@ -186,8 +180,7 @@ def settings_of_launch(
     else:
         launcher = LaunchMethod.RAY if nodes.ray else LaunchMethod.SSH
     count = (nodes.actors or None) if isinstance(nodes, RemoteOptions) else nodes
-    command = Command(run_file, overrides, launcher, origin_of_launch(launcher), count, seeds, resume is not False)
-    return with_earlier_defaults(config, command)
+    return with_earlier_runs(config, Command(launcher, origin_of_launch(launcher), count, seeds, resume is not False))
 
 
 def launch(
@@ -222,6 +215,7 @@ def launch(
 def print_plan(config: Config, *, nodes: int | RemoteOptions | None, resume: bool | None) -> None:
     """Prints how ``launch`` would use this machine, Ray or those of hosts.txt. It checks them, but creates no run."""
     launcher = Launcher(config, nodes, resume, verbose=False)
+    print_result(f"{launcher.config.algorithm.label} for {describe_budget(launcher.config.run.budget)}")
     if isinstance(nodes, RemoteOptions) and not nodes.ray:
         launcher.check_hosts()
         return
@@ -251,12 +245,12 @@ class Launcher:
         resume: bool | None,
         verbose: bool,
         *,
-        study: StudyFindings | None = None,
+        study: Findings | None = None,
     ) -> None:
         self._resume = resume
         self._verbose = verbose
         self._is_in_study = study is not None
-        known_gpus, self._warned = study or StudyFindings({}, [])
+        self._known = study or Findings()
         self._link: StudyLink | None = None
         self.machines = machines = nodes if isinstance(nodes, RemoteOptions) else RemoteOptions()
         self._is_local = not isinstance(nodes, RemoteOptions)
@@ -280,11 +274,11 @@ class Launcher:
             self._hosts, self.machines = _hosts_and_data(machines, config, resume)
         given_nodes = len(self._hosts) or self._given_nodes
         load_topology(config.gossip.topology, given_nodes or 1, or_more=not given_nodes)
-        with progress("trying the environment and the network"), _noting_warnings(self._warned):
+        with progress("trying the environment and the network"), _noting_warnings(self._known.warnings):
             self._preflight, self._findings = self._try(config)
         self.config = config = with_task_preset(config, self._findings.manifest.task_preset)
         if self._is_local and self._preflight is not None:
-            self.planner: LocalPlanner = LocalPlanner(config, self._preflight, known_gpus)
+            self.planner: LocalPlanner = LocalPlanner(config, self._preflight, self._known)
         note_as_trusted(self._findings.manifest)  # So later commands load the run without --trust.
         self.facts = [*self._findings.facts, *advice_on_algorithm(config, self._findings.option)]
         self._data: dict[str, DataFile] = {}
@@ -322,14 +316,14 @@ class Launcher:
         resume = _RESUME[self._resume]
         if self._is_local:
             preload_nodes()  # The fork server imports PyTorch while the settings are checked.
-            return preflight_here(config, resume, self._given_nodes or 1)
+            return preflight_here(config, resume, self._given_nodes or 1, self._known)
         plan = self._launch_plan(config)
         if plan.no_preflight:
             return None, skipped_preflight(config)
         if self.is_on_slurm and (plan.setup or plan.python or plan.variables):
             return None, preflight_as_job(config, resume, plan)
         preload_nodes()
-        return preflight_here(config, resume)
+        return preflight_here(config, resume, findings=self._known)
 
     def run(self) -> LaunchResult:
         """Launches the run on this machine, on the machines of hosts.txt, or on Ray."""
@@ -346,6 +340,8 @@ class Launcher:
             with _local_plan(command, run, resume) as plan, display:
                 display.introduce()
                 plan.variables = dict(self._link.variables) if self._link else {}
+                if self.planner.machine.gpus:
+                    plan.variables[PLANNED_GPU_VARIABLE] = "1"
                 assert self._preflight is not None  # noqa: S101  # see ``_try``
                 children = [
                     LocalBackend(plan, host, config, run, self._preflight, resume=resume) for host in plan.hosts
@@ -440,7 +436,7 @@ class Launcher:
                     facts.append("continuing this run; --no-resume (in Python, resume=False) starts a new one")
                 output = own_stdout()
                 display = RunProgressDisplay(command.config, run, names, output, facts=facts, verbose=self._verbose)
-            display.omit(self._warned)
+            display.omit(self._known.warnings)
             yield command, run, display, bool(resume or used_directories)
 
 

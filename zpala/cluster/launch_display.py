@@ -170,7 +170,10 @@ class RunProgressDisplay:
         gossip = f"topology {topology}" if config.gossip.enabled else "no gossip"
         nodes = "1 node learns" if len(self.nodes) == 1 else f"{len(self.nodes)} nodes learn"
         method = config.algorithm.label if len(self.nodes) == 1 else f"{config.algorithm.label}, {gossip}"
-        self.tell(f"{nodes} {config.environment.label} ({method})", *self._facts, f"run directory {self._run}")
+        budget = describe_budget(config.run.budget)
+        self.tell(
+            f"{nodes} {config.environment.label} ({method}) for {budget}", *self._facts, f"run directory {self._run}"
+        )
 
     # ---- messages of the nodes -------------------------------------------------------------------
 

@@ -4,6 +4,7 @@ from contextlib import suppress
 
 import torch
 
+from zpala.cluster.env_preflight import Findings, learner_key
 from zpala.cluster.fork_server_preload import preload_nodes
 from zpala.cluster.ray.connection import free_room
 from zpala.config.sections import Config
@@ -19,18 +20,19 @@ from zpala.transport.topology_files import load_topology
 
 
 class LocalPlanner:
-    """Reads this machine's resources once, and plans runs on it.
+    """Plans runs on this machine. It reads the machine's resources only once for all users of ``findings``."""
 
-    ``known_gpus`` caches the number of working GPUs by device, because testing them takes seconds.
-    """
-
-    def __init__(self, config: Config, preflight: PreflightResult, known_gpus: dict[str, int]) -> None:
+    def __init__(self, config: Config, preflight: PreflightResult, findings: Findings) -> None:
         self.workload = Workload(config, preflight.spec, preflight.workers, preflight.simulator)
-        device = device_for(config, preflight.spec)
-        if device not in known_gpus:
-            known_gpus[device] = working_gpus(device, preload_nodes())
-        self.machine = this_machine(config, known_gpus[device])
-        self.learning = _learning_on(self.machine, self.workload)
+        self.device = device = device_for(config, preflight.spec)
+        devices = (device, config.node.device)
+        if devices not in findings.machines:  # Testing the GPUs takes seconds.
+            findings.machines[devices] = this_machine(config, working_gpus(device, preload_nodes()))
+        self.machine = findings.machines[devices]
+        learner = learner_key(config, preflight.spec)
+        if learner not in findings.learning:
+            findings.learning[learner] = _learning_on(self.machine, self.workload)
+        self.learning = findings.learning[learner]
 
     def default_nodes(self) -> int:
         return self.allowed_nodes(plan_machine(self.machine, self.workload, self.learning).nodes)

@@ -5,7 +5,7 @@ import math
 import re
 import tomllib
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import date, time
 from pathlib import Path
 from typing import Any, NamedTuple, get_origin
@@ -80,7 +80,23 @@ def table_of(key: str) -> str | None:
     return next((table for table in TABLES if key.startswith(f"{table}.")), None)
 
 
-def command_line_source(overrides: Mapping[str, object]) -> SettingsSource:
+def setting_names(keys: Iterable[str]) -> set[str]:
+    """Returns the names of the settings that ``keys`` set, wholly or in an entry."""
+    return {table_of(key) or key for key in keys}
+
+
+def with_separate_entries(settings: Mapping[str, object]) -> dict[str, object]:
+    """Gives each entry of a dict-valued setting its own name, such as "environment.args.size"."""
+    entries: dict[str, object] = {}
+    for name, value in settings.items():
+        if name in TABLES and isinstance(value, Mapping):
+            entries |= {f"{name}.{key}": entry for key, entry in value.items()}
+        else:
+            entries[name] = value
+    return entries
+
+
+def command_line_source(overrides: Mapping[str, object], other_places: Mapping[str, str]) -> SettingsSource:
     """Returns the command line's settings, with the options that error messages cite for them."""
     places = {}
     for key in overrides:
@@ -91,7 +107,7 @@ def command_line_source(overrides: Mapping[str, object]) -> SettingsSource:
             places[key] = f"{_FLAGS[key]} (or --set {key})"
         else:
             places[key] = f"--set {key}"
-    return SettingsSource("", dict(overrides), places)
+    return SettingsSource("", dict(overrides), {**places, **other_places})
 
 
 def parse_option(setting: str, text: str) -> object:

@@ -1,12 +1,12 @@
 """Merges the settings of a run from their sources.
 
-Precedence: command line > run file > preset > default.
+Precedence: command line > run file > preset > default. The task chooses the preset, unless the user names a preset or
+an algorithm. Every other setting changes only itself, and those that ``DERIVED`` lists for it.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import ChainMap
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
 
-from zpala.config.cli_options import TABLES, command_line_source
-from zpala.config.sections import Config, fields
-from zpala.config.settings_source import SettingsSource
+from zpala.config.cli_options import TABLES, command_line_source, setting_names, with_separate_entries
+from zpala.config.sections import GIVEN_TABLE, NO_PRESET, Config, fields
+from zpala.config.settings_source import GivenSettings, SettingsSource
 from zpala.config.toml_files import file_source, preset_source
 from zpala.config.validation import check_source, explain_invalid_value
 from zpala.environments.settings import EnvironmentConfig
@@ -31,6 +31,15 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 IMAGE_PRESET = "pala"
+# These settings choose the preset, and so may change all others.
+CHOOSING = ("preset", "algorithm.name", "run.init_from")
+# If the user gives one of these settings, those beside it may follow, unless the user gives them, too.
+DERIVED = {
+    "run.time": ("run.total_env_steps",),
+    "environment.num_envs": ("node.games_per_core", "node.fit_envs"),
+    "environment.controller": ("environment.compare_only",),
+    "algorithm.clip_rewards": ("algorithm.scale_rewards",),
+}
 _DEFAULT_ALGORITHM = "a2c"
 # A preset or run file tunes these settings for its algorithm. If the run uses another algorithm,
 # they are dropped, like the whole section [algorithm].
@@ -51,46 +60,103 @@ _ATARI_ONLY = ("environment.life_loss", "algorithm.clip_rewards", "algorithm.ent
 def load_config(
     run_file: Path | SettingsSource | None,
     overrides: Mapping[str, object],
+    places: Mapping[str, str] | None = None,
     *,
     is_stored: bool = False,
-    task_preset: str | None = None,
 ) -> Config:
     """Merges the settings from all sources into one validated ``Config``, or raises ConfigError.
 
-    ``overrides`` contains the settings of the command line, by dotted name such as "run.seed". If ``run_file``
-    ``is_stored`` in a run, it is complete, so a setting that its preset has gained since then keeps its default.
-    ``task_preset`` applies if the sources name no preset; see ``task_preset.py``.
+    ``overrides`` contains the settings of the command line, by dotted name such as "run.seed". Errors cite their
+    options, or their ``places``. If ``run_file`` ``is_stored`` in a run, it is complete, so a setting that its preset
+    has gained since then keeps its default.
+    If the preset depends on the task's spaces, the result has none yet; see ``task_preset.py``.
     """
-    sources = [command_line_source(overrides)]
-    if run_file is not None:
-        sources.append(run_file if isinstance(run_file, SettingsSource) else file_source(run_file))
-    given = ChainMap(*(dict(source.values) for source in sources))
-    if given.get("run.time") is not None and "run.total_env_steps" not in given:
-        sources.append(SettingsSource("the default with a budget in time", {"run.total_env_steps": None}, {}))
-    if given.get("node.fit_envs") and "environment.num_envs" in overrides:
-        sources.insert(1, SettingsSource("--num-envs", {"node.fit_envs": False}, {}))
-    if _is_plain_atari(sources):
-        task_preset = IMAGE_PRESET
-    is_chosen_by_task = task_preset is not None and not any("preset" in source.values for source in sources)
-    if is_chosen_by_task:
-        sources.append(SettingsSource("the default for this kind of task", {"preset": task_preset}, {}))
-    if with_preset := [source for source in sources if source.values.get("preset") is not None]:
-        sources.append(preset_source(with_preset[0].values["preset"], with_preset[0]))
+    file = file_source(run_file) if isinstance(run_file, Path) else run_file or SettingsSource("", {}, {})
+    prefix = f"{GIVEN_TABLE}."
+    recorded = {key.removeprefix(prefix): value for key, value in file.values.items() if key.startswith(prefix)}
+    in_file = {key: value for key, value in file.values.items() if not key.startswith(prefix)}
+    if "environment.num_envs" in overrides and in_file.get("node.fit_envs"):
+        in_file["node.fit_envs"] = False
+    sources = [command_line_source(overrides, places or {}), replace(file, values=in_file)]
+    named = _merged(sources)
+    preset = None if named.values.get("preset") == NO_PRESET else named.values.get("preset")
+    if preset is not None:
+        sources.append(preset_source(preset, named))
+    name, algorithm = _choose_algorithm(sources)
+    user = _merged(_without_values_for_others(sources, file_label(name), algorithm, warns=True)[:2])
+    if is_stored:
+        given = GivenSettings(SettingsSource("", recorded | with_separate_entries(overrides), {}))
+        return _resolve(user, given, preset, is_stored=True)
+
+    leaves_preset = "preset" not in user.values and ("algorithm.name" not in user.values or extends_a2c(name))
+    given = GivenSettings(user, leaves_preset)
+    if not leaves_preset:
+        return _resolve(user, given, preset)
+    if _is_atari(user) and "run.init_from" not in user.values:
+        return _resolve(user, given, IMAGE_PRESET)
+    given = replace(given, is_preset_open=True)
+    waiting = settings_awaiting_preset(given)
+    ready = {key: value for key, value in user.values.items() if key not in waiting}
+    return _resolve(replace(user, values=ready), given, None)
+
+
+def with_preset(config: Config, preset: str | None, inherited: Mapping[str, object] | None = None) -> Config:
+    """Resolves the settings that the user gave for ``config`` anew, with ``preset``. Raises ConfigError.
+
+    The values ``inherited`` from an earlier run win over all others.
+    """
+    given = config.given
+    # The values come from ``config``, because its paths are absolute, and a study or a benchmark has replaced some.
+    replaced = config.run.model_fields_set if given.is_preset_open else ("seed", "directory")
+    names = setting_names(given.source.values) | {f"run.{name}" for name in replaced}
+    current = {name: value for name, value in config.values().items() if name in names}
+    user = replace(given.source, values={**current, **settings_awaiting_preset(given), **(inherited or {})})
+    return _resolve(user, replace(given, is_preset_open=False), preset)
+
+
+def settings_awaiting_preset(given: GivenSettings) -> dict[str, object]:
+    """Returns the ``given`` settings that A2C can't take, while the task may still choose another algorithm."""
+    from zpala.rl.algorithm_lookup import ALGORITHMS
+
+    if not given.is_preset_open or "algorithm.name" in given.source.values:
+        return {}
+    names = {name for algorithm in ALGORITHMS.values() for name in algorithm.Settings.model_fields}
+    names -= ALGORITHMS[_DEFAULT_ALGORITHM].Settings.model_fields.keys()
+    waiting = {"run.steps_from", *(f"algorithm.{name}" for name in names)}
+    return {name: value for name, value in given.source.values.items() if name in waiting}
+
+
+def _merged(sources: Sequence[SettingsSource]) -> SettingsSource:
+    """Returns one source with the values of all ``sources``, of which the first wins."""
+    values: dict[str, object] = {}
+    places: dict[str, str] = {}
+    for source in reversed(sources):
+        entries = with_separate_entries(source.values)
+        values |= entries
+        places |= {key: source.place(key) for key in (*source.values, *entries)}
+    return SettingsSource("", values, places)
+
+
+def _resolve(user: SettingsSource, given: GivenSettings, preset: object, *, is_stored: bool = False) -> Config:
+    """Completes the settings of ``user`` with those of ``preset`` and the defaults, and validates them."""
+    sources = [replace(user, values={**user.values, "preset": preset})]
+    if preset is not None:
+        sources.append(preset_source(preset, user))
     name, algorithm = _choose_algorithm(sources)
     label = file_label(name)
-    sources = _without_values_for_others(sources, label, algorithm)
-    if with_preset:
-        sources[-1] = _adapt_atari_preset(sources, algorithm)
-    if is_chosen_by_task:
-        sources[-1] = _adapt_task_preset(sources, name, algorithm)
-    if with_preset and any("environment.num_envs" in source.values for source in sources[:-1]):
-        # The plan must not add games to the user's number.
-        values = {key: 0 if key == "node.games_per_core" else value for key, value in sources[-1].values.items()}
-        sources[-1] = replace(sources[-1], values=values)
-    if with_preset and is_stored:
-        # The values are explicit, so that the nodes don't take the preset's when they read config.toml.
-        defaults = field_defaults(algorithm.Settings)
-        sources[-1] = replace(sources[-1], values={key: defaults[key] for key in sources[-1].values})
+    if preset is not None:
+        sources = _without_values_for_others(sources, label, algorithm)
+        values = _adapt_atari_preset(sources[1].values, user, algorithm)
+        if given.leaves_preset:
+            values = _adapt_task_preset(values, user, name, algorithm)
+        if "environment.num_envs" in given.source.values:  # The plan must keep the user's number.
+            values = {key: value for key, value in values.items() if key not in DERIVED["environment.num_envs"]}
+        if is_stored:  # The values are explicit, so that the nodes don't take the preset's when they read config.toml.
+            defaults = field_defaults(algorithm.Settings)
+            values = {key: defaults[key] for key in values}
+        sources[1] = replace(sources[1], values=values)
+    if user.values.get("run.time") is not None:
+        sources.insert(1, SettingsSource("the default with a budget in time", {"run.total_env_steps": None}, {}))
     sources.append(SettingsSource(f"DEFAULTS of {label}", algorithm.DEFAULTS, {}))
 
     tree: dict[str, Any] = {"algorithm": {}}
@@ -106,7 +172,7 @@ def load_config(
         if "name" in tree["algorithm"]:  # ``model_fields_set`` tells later whether the user has chosen one.
             tree["algorithm"]["name"] = name
         tree["algorithm"] = algorithm.Settings.model_validate(tree["algorithm"])
-        return Config.model_validate(tree)
+        return Config.model_validate(tree).with_given(given)
     except ValidationError as error:
         raise ConfigError(explain_invalid_value(error, places, algorithm.Settings)) from None
     except Exception as error:  # A validator in the user's own settings has raised it.
@@ -119,17 +185,6 @@ def field_defaults(algorithm: type[AlgorithmSettings]) -> dict[str, object]:
     """Returns the value that each setting has without a preset, by dotted name."""
     optional = {name: field for name, field in fields(algorithm) if not field.is_required()}
     return {name: field.get_default(call_default_factory=True, validated_data={}) for name, field in optional.items()}
-
-
-def chosen_settings(config: Config) -> list[str]:
-    """Returns the names of the settings that differ from what the preset and the defaults give."""
-    from zpala.rl.algorithm_lookup import find_algorithm
-
-    algorithm = find_algorithm(config.algorithm.name)
-    defaults = {**field_defaults(algorithm.Settings), "algorithm.name": _DEFAULT_ALGORITHM, **algorithm.DEFAULTS}
-    if config.preset is not None:
-        defaults |= preset_source(config.preset, SettingsSource("", {}, {})).values
-    return names_that_differ(config.values(), defaults)
 
 
 def names_that_differ(settings: Mapping[str, object], defaults: Mapping[str, object]) -> list[str]:
@@ -148,66 +203,54 @@ def extends_a2c(name: str) -> bool:
     return name not in ALGORITHMS and issubclass(find_algorithm(name), ALGORITHMS[_DEFAULT_ALGORITHM])
 
 
-def _is_plain_atari(sources: Sequence[SettingsSource]) -> bool:
-    """Returns whether the ``sources`` select an Atari game, and leave the preset to it."""
-    values: dict[str, Any] = dict(ChainMap(*(dict(source.values) for source in sources)))
-    env_id = values.get("environment.id")
-    if values.keys() & {"preset", "network.name"} or not isinstance(env_id, str):
-        return False
-    if "algorithm.name" in values and not extends_a2c(_choose_algorithm(sources)[0]):
-        return False
+def _is_atari(user: SettingsSource) -> bool:
     from zpala.environments.name_resolution import is_atari_or_variant
 
-    return is_atari_or_variant(env_id)
+    return is_atari_or_variant(str(user.values.get("environment.id", "")))
 
 
-def _adapt_atari_preset(sources: Sequence[SettingsSource], algorithm: type[Algorithm]) -> SettingsSource:
-    """Returns the preset (the last of the ``sources``), without the settings of ``_ATARI_ONLY`` in other games.
+def _adapt_atari_preset(
+    preset: Mapping[str, object], user: SettingsSource, algorithm: type[Algorithm]
+) -> dict[str, object]:
+    """Returns the values of ``preset``, without the settings of ``_ATARI_ONLY`` in other games.
 
     Only ALE reports lives. Clipping would make a reward of 100 worth as much as one of 1, so the
     algorithm scales rewards instead, if it can. With a fading entropy bonus, an agent gives up an
     action that has a cost, such as ViZDoom's shot, before it has learned when that action pays.
     """
-    preset = sources[-1]
-    if not any(preset.values.get(key) for key in _ATARI_ONLY):
-        return preset
-    from zpala.environments.name_resolution import is_atari_or_variant
-
-    chosen = ChainMap(*(dict(source.values) for source in sources))
-    if is_atari_or_variant(str(chosen["environment.id"])):
-        return preset
-    values = {key: value for key, value in preset.values.items() if key not in _ATARI_ONLY}
-    is_clipping_given = any(source.values.get("algorithm.clip_rewards") for source in sources[:-1])
+    if not any(preset.get(key) for key in _ATARI_ONLY) or "environment.id" not in user.values or _is_atari(user):
+        return dict(preset)
+    values = {key: value for key, value in preset.items() if key not in _ATARI_ONLY}
     can_scale = "scale_rewards" in algorithm.Settings.model_fields
-    if preset.values.get("algorithm.clip_rewards") and can_scale and not is_clipping_given:
+    if preset.get("algorithm.clip_rewards") and can_scale and not user.values.get("algorithm.clip_rewards"):
         values["algorithm.scale_rewards"] = True
-    return replace(preset, values=values)
+    return values
 
 
-def _adapt_task_preset(sources: Sequence[SettingsSource], name: str, algorithm: type[Algorithm]) -> SettingsSource:
-    """Returns the preset (the last of the ``sources``) without the values that the user must ask for by its name.
+def _adapt_task_preset(
+    preset: Mapping[str, object], user: SettingsSource, name: str, algorithm: type[Algorithm]
+) -> dict[str, object]:
+    """Returns the values of ``preset``, without those that the user must ask for by its name.
 
     Its budget suits only the task that it was written for. Its wrapper, NormalizeReward, can't wrap every kind of
     environment, so the algorithm scales the rewards instead. The defaults that a subclass of A2C has changed stay.
     """
-    from zpala.environments.name_resolution import is_atari_or_variant, is_in_gymnasium
+    from zpala.environments.name_resolution import is_in_gymnasium
     from zpala.rl.algorithms.a2c import A2CSettings
 
-    values = dict(sources[-1].values)
+    values = dict(preset)
     if values.pop("environment.wrappers", None):
         values["algorithm.scale_rewards"] = True
-    chosen = ChainMap(*(dict(source.values) for source in sources))
-    env_id = str(chosen["environment.id"])
-    if not is_atari_or_variant(env_id):
+    if "environment.id" in user.values and not _is_atari(user):
         values.pop("run.total_env_steps", None)
-        if not is_in_gymnasium(env_id) and "capacity" not in algorithm.Settings.model_fields:
-            values |= _with_default_environments(values)
-            values["node.fit_envs"] = not any("environment.num_envs" in source.values for source in sources[:-1])
+        has_replay = "capacity" in algorithm.Settings.model_fields
+        if not (has_replay or is_in_gymnasium(str(user.values["environment.id"]))):
+            values |= _with_default_environments(values) | {"node.fit_envs": True}
     if extends_a2c(name):
         inherited = field_defaults(A2CSettings)
         changed = [key for key, value in field_defaults(algorithm.Settings).items() if value != inherited.get(key)]
         values = {key: value for key, value in values.items() if key not in (*changed, *algorithm.DEFAULTS)}
-    return replace(sources[-1], values=values)
+    return values
 
 
 def _with_default_environments(preset: Mapping[str, Any]) -> dict[str, object]:
@@ -236,7 +279,7 @@ def _choose_algorithm(sources: Sequence[SettingsSource]) -> tuple[str, type[Algo
 
 
 def _without_values_for_others(
-    sources: Sequence[SettingsSource], name: str, algorithm: type[Algorithm]
+    sources: Sequence[SettingsSource], name: str, algorithm: type[Algorithm], *, warns: bool = False
 ) -> list[SettingsSource]:
     """Returns ``sources`` without the hyperparameters that were tuned for another algorithm.
 
@@ -264,7 +307,7 @@ def _without_values_for_others(
 
     given_keys = {key for source in kept for key in source.values}
     keys_with_default = {key for key, _ in fields(algorithm.Settings)} - given_keys
-    if unused_keys := sorted(dropped_keys & keys_with_default):
+    if warns and (unused_keys := sorted(dropped_keys & keys_with_default)):
         _log.warning(
             "%s starts from its own defaults. Not used: the values for %s in %s (%s)",
             name,
@@ -280,7 +323,7 @@ def _tuned_keys(source: SettingsSource) -> set[str]:
     if not source.name:
         return set()  # Values from the command line always apply to the run's algorithm.
     tuned = set(_TUNED)
-    if source.name.startswith("preset "):
+    if source.is_preset:
         tuned.add("environment.num_envs")
     return {key for key in source.values if key.startswith("algorithm.") or key in tuned}
 

@@ -15,11 +15,20 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field, SerializeAsAny, field_validator, model_validator
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    Field,
+    PrivateAttr,
+    SerializeAsAny,
+    field_validator,
+    model_validator,
+)
 
 from zpala.config.budgets import format_duration, parse_duration
 from zpala.config.score_metrics import RETURN, MetricTarget, ScoreMetric, parse_bound, parse_measure, parse_target
-from zpala.config.toml_files import toml_document, toml_source, toml_tables
+from zpala.config.settings_source import GivenSettings
+from zpala.config.toml_files import toml_document, with_toml_types
 from zpala.environments.settings import EnvironmentConfig
 from zpala.gossip.budget import Budget
 from zpala.gossip.hosts import NODE_ENVS_MAX
@@ -32,6 +41,9 @@ from zpala.settings_base import Section
 from zpala.system.paths import user_path
 from zpala.system.user_code.file_importer import absolute_file, shipped_path
 from zpala.system.user_code.references import CodeReference
+
+NO_PRESET = "none"
+GIVEN_TABLE = "given"  # In a run's config.toml, this table records the settings that the user gave.
 
 UserPath = Annotated[Path | None, AfterValidator(lambda path: path and user_path(path))]
 
@@ -60,7 +72,7 @@ class RunConfig(Section):
         1_000_000,
         ge=1,
         description="Budget of all nodes together, in env_steps (agent decisions, not frames). "
-        "The last rollouts may exceed it.",
+        "The last rollouts may exceed it. With sac, the default is 100000.",
     )
     time: Annotated[str, BeforeValidator(lambda value: format_duration(parse_duration(value)))] | None = Field(
         None,
@@ -82,8 +94,8 @@ class RunConfig(Section):
     init_from: Path | None = Field(
         None,
         description="Start a new run with the weights and observation statistics of an earlier "
-        "run: its directory, a node's folder or a checkpoint. A run that resumes ignores this "
-        "setting.",
+        "run: its directory, a node's folder or a checkpoint. The new run takes its algorithm and network, "
+        "unless you name others. A run that resumes ignores this setting.",
     )
     init_parts: Patterns = Field(
         (),
@@ -335,7 +347,7 @@ class Config(Section):
 
     preset: str | None = Field(
         None,
-        description="Name of a preset, which has tuned settings for one task. zpala config presets lists them. "
+        description="A preset, which has tuned settings for one task, or none. zpala config presets lists them. "
         "By default, images and continuous actions choose one.",
     )
     run: RunConfig = RunConfig()
@@ -344,6 +356,16 @@ class Config(Section):
     algorithm: SerializeAsAny[AlgorithmSettings] = Field(default_factory=_default_algorithm)
     gossip: GossipSettings = GossipSettings()
     node: NodeConfig = NodeConfig()
+    _given: GivenSettings = PrivateAttr(GivenSettings())
+
+    @property
+    def given(self) -> GivenSettings:
+        return self._given
+
+    def with_given(self, given: GivenSettings) -> Config:
+        config = self.model_copy()
+        config._given = given  # noqa: SLF001  # It has the same class.
+        return config
 
     @field_validator("gossip")
     @classmethod
@@ -409,17 +431,12 @@ class Config(Section):
 
     def values(self) -> dict[str, object]:
         """Returns all settings by dotted name, with TOML's types. A setting without a value is None."""
-        names = [name for name, _ in fields(type(self.algorithm))]
-        written = toml_source(self.to_toml(), "").values
-        return {**dict.fromkeys(names), "environment.num_envs": self.environment.num_envs, **written}
+        values = {f"{section}.{name}": value for section in SECTIONS for name, value in self._table(section).items()}
+        return {"preset": self.preset, **with_toml_types(values)}
 
-    def given_toml(self) -> str:
-        """Returns a run file without the settings that were left at their defaults."""
-        tables = toml_tables(self.to_toml())
-        for name in tables.keys() & SECTIONS:
-            given = getattr(self, name).model_fields_set
-            tables[name] = {field: value for field, value in tables[name].items() if field in given}
-        return toml_document(tables)
+    def _table(self, section: str) -> dict[str, object]:
+        # A user's algorithm may have enumerations and sets, which TOML can't represent.
+        return self.algorithm.model_dump(mode="json") if section == "algorithm" else dict(getattr(self, section))
 
     def to_toml(self, *, everything: bool = True) -> str:
         """Returns the text of a TOML file from which this configuration can be loaded again.
@@ -429,31 +446,24 @@ class Config(Section):
         to ``[algorithm]`` or to ``_ALWAYS_WRITTEN``. The default of ``environment.num_envs`` is never written, so that
         ``has_given_num_envs`` stays false for the nodes that read the file.
         """
-        tables: dict[str, object] = {} if self.preset is None else {"preset": self.preset}
+        tables: dict[str, object] = {}
+        if everything or self.preset is not None or "preset" in self.given.source.values:
+            tables["preset"] = self.preset or NO_PRESET
         for name in SECTIONS:
-            section = getattr(self, name)
-            if name == "algorithm":
-                # A user's algorithm may have enumerations and sets, which TOML can't represent.
-                values = section.model_dump(mode="json")
-            elif everything:
-                values = dict(section)
-            else:
-                values = {
-                    field: value
-                    for field, value in section
-                    if field in section.model_fields_set or f"{name}.{field}" in _ALWAYS_WRITTEN
-                }
+            is_set = getattr(self, name).model_fields_set
+            is_whole = everything or name == "algorithm"
             table = {
                 field: value
-                for field, value in values.items()
-                if value is not None or field in section.model_fields_set
+                for field, value in self._table(name).items()
+                if field in is_set or (value is not None and (is_whole or f"{name}.{field}" in _ALWAYS_WRITTEN))
             }
             if name == "environment" and not self._has_set_num_envs:
                 table.pop("num_envs", None)
             if table:
                 tables[name] = table
         if everything:
-            comment = "# All settings of a zpala run."
+            tables[GIVEN_TABLE] = self.given.source.values
+            comment = f"# All settings of a zpala run. [{GIVEN_TABLE}] only records those that the user gave."
         else:
             comment = "# Settings of this run. All others have their defaults."
         return f"{comment}\n\n{toml_document(tables)}"

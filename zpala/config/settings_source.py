@@ -1,7 +1,7 @@
-"""One source of settings: the command line, a run file or a preset."""
+"""The sources of settings: the command line, a run file or a preset, and all that the user gave."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
@@ -11,6 +11,7 @@ class SettingsSource:
     name: str  # It is empty for the command line.
     values: Mapping[str, object]  # The keys are dotted names, such as "gossip.topology".
     places: Mapping[str, str]  # "line 3" or "--lr", with the same keys
+    is_preset: bool = False
 
     def place(self, key: str) -> str:
         """Returns where the setting ``key``, or else its enclosing table, was set: "run.toml, line 3" or "--lr"."""
@@ -20,3 +21,18 @@ class SettingsSource:
                 return f"{self.name}, {self.places[part]}" if self.name else self.places[part]
             part = part.rpartition(".")[0]
         return self.name or key
+
+
+@dataclass(frozen=True, slots=True)
+class GivenSettings:
+    """The settings that the user gave for a run, in its command and run file. Comparisons of configs ignore them.
+
+    Attributes:
+        source: The values as the user wrote them. Each entry of a table has its own name: "environment.args.size".
+        leaves_preset: Whether the user has named neither a preset nor an algorithm, except a subclass of A2C.
+        is_preset_open: Whether the choice of the preset still waits for the spaces of the task.
+    """
+
+    source: SettingsSource = field(default=SettingsSource("", {}, {}), compare=False)
+    leaves_preset: bool = field(default=False, compare=False)
+    is_preset_open: bool = field(default=False, compare=False)

@@ -12,6 +12,8 @@ from zpala.config.settings_source import SettingsSource
 from zpala.errors import ConfigError, suggest_names
 
 BASELINE = "baseline"  # the name of the only variant of a study that names none
+STUDY_FILE = "study.json"
+NODES_FIELD = "nodes"  # A variant may have this field besides its settings.
 NODES_MAX = 256  # the largest value of -n
 SEEDS_MAX = 100
 RUNS_MAX = 10_000
@@ -28,6 +30,7 @@ class Variant(NamedTuple):
     name: str
     settings: SettingsSource
     nodes: int | None = None
+    is_in_file: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,8 +153,8 @@ def _variant(name: object, table: object, source: SettingsSource, key: str) -> V
                 add(entry if field == "settings" else f"{field}.{entry}", entry_value, f"{field}.{entry}")
         else:
             add(OPTIONS[field].setting if field in OPTIONS else str(field), value, str(field))
-    nodes = _count(values.pop("nodes", None), places.get("nodes", ""), "nodes")
-    return Variant(name, SettingsSource("", values, places), nodes)
+    nodes = _count(values.pop(NODES_FIELD, None), places.get(NODES_FIELD, ""), "nodes")
+    return Variant(name, SettingsSource("", values, places), nodes, bool(source.name))
 
 
 def _envs(envs: object, place: str) -> list[object]:

@@ -9,9 +9,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from zpala.config.precedence import IMAGE_PRESET, extends_a2c, load_config
+from zpala.config.precedence import IMAGE_PRESET, with_preset
 from zpala.config.sections import Config
-from zpala.config.toml_files import toml_source
 
 if TYPE_CHECKING:
     from zpala.rl.spec import EnvironmentSpec
@@ -36,24 +35,9 @@ def preset_for(config: Config, spec: EnvironmentSpec) -> str | None:
     return CONTINUOUS_PRESET if suits_sac else CONTINUOUS_PRESET_WITHOUT_REPLAY
 
 
-def is_preset_open(config: Config) -> bool:
-    """Returns whether the user has given no preset, and no setting of the network or of the algorithm.
-
-    A subclass of A2C and the settings that it adds don't count, so that it gets the preset of its baseline.
-    """
-    from zpala.rl.algorithms.a2c import A2CSettings
-
-    given = config.algorithm.model_fields_set & A2CSettings.model_fields.keys()
-    if extends_a2c(config.algorithm.name):
-        given.discard("name")
-    return not (given or config.network.model_fields_set or "preset" in config.model_fields_set)
-
-
 def with_task_preset(config: Config, preset: str | None) -> Config:
     """Returns ``config`` with the ``preset`` that ``preset_for`` has chosen, if the user has left that choice open."""
-    if preset is None or not is_preset_open(config):
-        return config
-    return load_config(toml_source(config.given_toml(), ""), {}, task_preset=preset)
+    return with_preset(config, preset) if config.given.is_preset_open else config
 
 
 def describe_preset(config: Config, task_preset: str | None) -> str:

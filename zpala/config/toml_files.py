@@ -1,8 +1,10 @@
 """Reads run files and presets, and writes TOML."""
 
+import functools
 import re
 import tomllib
 from collections.abc import Mapping
+from dataclasses import replace
 from datetime import date, time
 from pathlib import Path
 from typing import Any
@@ -42,7 +44,12 @@ def preset_source(name: object, asked_by: SettingsSource) -> SettingsSource:
     names = preset_names()
     if name not in names:
         raise ConfigError(f"{asked_by.place('preset')}: unknown preset {name!r}. {suggest_names(str(name), names)}")
-    return toml_source((_PRESETS / f"{name}.toml").read_text(encoding="utf-8"), f"preset {name}")
+    return _parsed_preset((_PRESETS / f"{name}.toml").read_text(encoding="utf-8"), f"preset {name}")
+
+
+@functools.cache  # A study reads a preset several times for each variant and environment.
+def _parsed_preset(text: str, name: str) -> SettingsSource:
+    return replace(toml_source(text, name), is_preset=True)
 
 
 def preset_names() -> list[str]:
@@ -100,6 +107,11 @@ def toml_document(tables: Mapping[str, object], *, multiline_strings: bool = Fal
 def toml_tables(text: str) -> Any:
     """Parses the result of ``toml_document``, or raises ``tomllib.TOMLDecodeError``."""
     return restore_none(tomllib.loads(text))
+
+
+def with_toml_types(value: object) -> Any:
+    """Returns ``value`` as it would be after ``toml_document`` and ``toml_tables``."""
+    return restore_none(_storable(value))
 
 
 def restore_none(value: Any) -> Any:

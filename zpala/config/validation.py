@@ -50,14 +50,15 @@ def _explain_unknown(key: str, settings: Collection[str], algorithm_name: str) -
         problem = f"unknown field {key!r}."
         similar = suggest_names(section, ["preset", "study", *SECTIONS])
 
+    advice = []
     if same_name := _settings_named(name, settings):
         return f"{problem} Did you mean {same_name}?"
     if name in COUNTERPARTS:
-        return f"{problem} {translation(name, settings)}"
+        advice.append(translation(name, settings))
     if owners := [label for label, other in _algorithms().items() if name in other.model_fields]:
-        advice = "Name the algorithm with --algorithm, or a preset for it with --preset."
-        return f"{problem} It is a setting of {', '.join(owners)}. {advice}"
-    return f"{problem} {similar}"
+        advice.append(f"It is a setting of {', '.join(owners)}.")
+        advice.append("Name the algorithm with --algorithm, or a preset for it with --preset.")
+    return " ".join([problem, *(advice or [similar])])
 
 
 def hint_for_option(name: str) -> str:

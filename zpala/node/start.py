@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from zpala.config.precedence import load_config
+from zpala.config.precedence import load_config, settings_awaiting_preset
 from zpala.config.sections import Config
 from zpala.errors import ConfigError, Error, ExitCode
 from zpala.node.setup.rendezvous_client import RunIsFinished, ThreadedRendezvousClient
@@ -32,14 +32,14 @@ def settings_of_node(
     if FOLLOWED_VARIABLE in os.environ:  # A launcher has written all settings into the run file.
         return load_config(run_file, overrides, is_stored=True)
     config = load_config(run_file, overrides)
-    from zpala.node.setup.earlier_defaults import Command, with_earlier_defaults  # It imports PyTorch.
+    from zpala.node.setup.earlier_runs import Command, with_earlier_runs  # It imports PyTorch.
 
-    command = Command(run_file, overrides, may_resume=resume is not ResumeMode.NEVER)
+    command = Command(may_resume=resume is not ResumeMode.NEVER)
     rendezvous = None if peers is None else _rendezvous_of(config, peers, os.environ)
     if peers is not None and rendezvous is None:
         with suppress(ConfigError):  # ``start_node`` reports it.
             command = replace(command, origin=read_hosts(peers)[1][0].name)
-    config = with_earlier_defaults(config, command, rendezvous)
+    config = with_earlier_runs(config, command, rendezvous)
     # The directory of slurm: is named after the command's settings, which must not include those of its run.
     return config if rendezvous is None else config.with_run(directory=rendezvous)
 
@@ -82,7 +82,8 @@ def start_node(
 
 
 def _rendezvous_of(config: Config, peers: Path, environ: Mapping[str, str]) -> Path | None:
-    learning = {name: value for name, value in config.values().items() if name[:5] != "node."}
+    settings = config.values() | settings_awaiting_preset(config.given)
+    learning = {name: value for name, value in settings.items() if name[:5] != "node."}
     return rendezvous_folder(peers, config.run.directory, digest(learning)[:6], environ)
 
 

@@ -43,7 +43,7 @@ def refuse_combinations(
         (
             (learns_action_values or has_twin_critics) and has_lstm,
             f"network.lstm_size: {name} learns from single steps and can't use an LSTM. "
-            f"Set it to 0, or use {policy_algorithms}.",
+            f"Set it to 0, or use --algorithm {policy_algorithms}.",
         ),
         (
             not algorithm_class.CAPABILITIES.lstm and has_lstm,

@@ -12,14 +12,14 @@ import os
 import shutil
 import sys
 import tempfile
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from importlib.machinery import all_suffixes
 from pathlib import Path
 from typing import Any
 
-from zpala.config.cli_options import PLAYING_CODE, TABLES, table_of
+from zpala.config.cli_options import PLAYING_CODE, table_of, with_separate_entries
 from zpala.config.precedence import load_config
-from zpala.config.sections import Config
+from zpala.config.sections import GIVEN_TABLE, Config
 from zpala.config.settings_source import SettingsSource
 from zpala.config.toml_files import file_source
 from zpala.environments.adapters.instance_identity import EVALUATION_MAX
@@ -53,7 +53,32 @@ def note_as_trusted(manifest: Manifest) -> None:
         return
     checksums = {_settings_checksum(manifest.settings), *_object_checksums(manifest), *_source_checksums(manifest)}
     folders = [import_root(Path(file.path)) for file in manifest.sources.values()]
-    checksums.update(map(_folder_checksum, [Path.cwd(), *folders]))
+    _note({*checksums, *map(_folder_checksum, [Path.cwd(), *folders])})
+
+
+def note_study_as_trusted(tables: Iterable[Mapping[str, object]]) -> None:
+    """Records the ``tables`` of settings that this user gave for a study, so that ``admit_study`` takes them."""
+    if checksums := {_settings_checksum(table) for table in tables if _needing_trust(table)}:
+        _note(checksums)
+
+
+def admit_study(
+    tables: Collection[Mapping[str, object]], manifests: Iterable[Manifest], place: Path, *, trust: bool
+) -> None:
+    """Makes the objects that the runs of a study have pickled loadable. ``tables`` has its stored settings.
+
+    Without ``trust``, it raises RunDirectoryError if these could execute code that this user has not given here.
+    """
+    for table in () if trust else tables:
+        if not _is_trusted(_settings_checksum(table)):
+            _without_code(table, {}, place)
+        _refuse_unknown_files(table, {}, place)
+    for manifest in manifests:
+        if manifest.objects and (trust or _was_trained_here(manifest.settings, manifest)):
+            add_pickles(manifest.pickles())
+
+
+def _note(checksums: set[str]) -> None:
     _noted.update(checksums)
     try:
         folder = _trusted_folder()
@@ -76,7 +101,7 @@ def settings_for_playing(manifest: Manifest, place: Path, overrides: Mapping[str
     """
     _refuse_other_python(manifest, PLAYING_CODE, overrides, place)
     settings = _admitted(manifest.settings, manifest, overrides, place, trust, _PLAYING_SETTINGS)
-    config = load_config(SettingsSource(f"the manifest of {place}", settings, {}), overrides)
+    config = load_config(SettingsSource(f"the manifest of {place}", settings, {}), overrides, is_stored=True)
     if config.environment.workers == "auto":
         return config.with_workers(EVALUATION_MAX if manifest.workers else 0)
     return config
@@ -121,7 +146,8 @@ def settings_for_resuming(run: Path, overrides: Mapping[str, object], *, trust: 
         # An earlier command may have replaced an object in config.toml, and ended before it wrote a manifest.
         unchanged = [name for name, value in stored.items() if value == manifest.settings.get(name)]
         _refuse_other_python(manifest, unchanged, overrides, run)
-        stored = upgraded_settings(stored, manifest, manifest.format_version)
+        given = {f"{GIVEN_TABLE}.{name}": value for name, value in manifest.given.items()}
+        stored = given | upgraded_settings(stored, manifest, manifest.format_version)
     settings = _admitted(stored, manifest, overrides, run, trust)
     return load_config(SettingsSource(source.name, settings, source.places), overrides, is_stored=True)
 
@@ -176,7 +202,7 @@ def _without_code(settings: Mapping[str, Any], given: Mapping[str, object], plac
 
     Raises RunDirectoryError unless ``given``, the settings of the current command, replaces each of them.
     """
-    replaced = _flattened(given)
+    replaced = with_separate_entries(given)
     untrusted = _needing_trust(settings)
     listed = [f"{name} = {value!r}" for name, value in untrusted.items() if name not in replaced]
     if listed:
@@ -222,18 +248,7 @@ def _unknown_code(root: Path) -> Path | None:
 
 
 def _needing_trust(settings: Mapping[str, Any]) -> dict[str, object]:
-    return {name: value for name, value in _flattened(settings).items() if _needs_trust(name, value)}
-
-
-def _flattened(settings: Mapping[str, object]) -> dict[str, object]:
-    """Flattens settings that are dictionaries, such as ``environment.args`` into ``environment.args.size``."""
-    entries: dict[str, object] = {}
-    for name, value in settings.items():
-        if name in TABLES and isinstance(value, Mapping):
-            entries |= {f"{name}.{key}": entry for key, entry in value.items()}
-        else:
-            entries[name] = value
-    return entries
+    return {name: value for name, value in with_separate_entries(settings).items() if _needs_trust(name, value)}
 
 
 def _needs_trust(name: str, value: object) -> bool:

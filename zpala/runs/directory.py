@@ -46,7 +46,7 @@ from zpala.errors import RunDirectoryError, list_names
 from zpala.system.paths import flush_to_disk
 from zpala.version import exact_version
 
-FORMAT_VERSION = 7  # run.json, manifests and checkpoints carry this number.
+FORMAT_VERSION = 8  # run.json, manifests and checkpoints carry this number.
 OLDEST_FORMAT = 5  # ``zpala.runs.migrations`` translates this format and all later ones.
 _LAST_READERS = {1: "cbb52dc5", 2: "cbb52dc5", 3: "897cc237", 4: "dbca81d0"}  # the last commit for each older format
 # run.json records only these environment variables, because others may hold secrets.

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel
 
-from zpala.config.precedence import chosen_settings, field_defaults, names_that_differ
+from zpala.config.precedence import field_defaults, names_that_differ
 from zpala.config.task_preset import preset_for
-from zpala.config.toml_files import toml_document, toml_tables
+from zpala.config.toml_files import toml_document, toml_tables, with_toml_types
 from zpala.environments.settings import SimulatorProfile
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.codec import shortened
@@ -56,6 +56,8 @@ _LOCAL_SETTINGS = (
     "gossip.require_first_node",
     "gossip.voting",
 )
+# A run may change these when it moves to another machine, although they change its results.
+PLAN_SETTINGS = ("node.num_envs", "node.overlap", "node.games_per_core")
 _SAMPLING = "run.eval_stochastic"
 _CONTROLLER = ("controller", "compare_only", "max_correction")
 # These settings of the environment don't affect the result of an action, so earlier transitions stay valid.
@@ -111,9 +113,9 @@ class Manifest(BaseModel, frozen=True):
     task: str  # the ``task_checksum``; stored transitions and returns stay valid while it is unchanged
     controller: str = ""  # the checksum of the hand-written controller that a residual policy corrects, or ""
     settings: dict[str, Any]  # by dotted name, including those that are None
-    # The settings that the user has chosen. The others were defaults or came from the preset, so a command that leaves
-    # them out continues the run, also after zpala has changed them.
-    chosen: list[str] = []
+    # The settings that the user gave, as written, if they affect learning or the plan. The others came from the preset
+    # or the defaults, so a command that leaves them out continues the run, also after zpala has changed them.
+    given: dict[str, Any] = {}
     samples_by_default: bool = False  # the meaning of ``run.eval_stochastic = "auto"``, chosen when the run began
     task_preset: str | None = None  # the preset that suited the spaces when the run began; it may have used another
     workers: int = 0  # the number of worker processes that the preflight check has chosen or found in the settings
@@ -144,11 +146,9 @@ class Manifest(BaseModel, frozen=True):
 
     def continuing(self, earlier: Manifest) -> Manifest:
         """Returns a copy that keeps the choices with which the run of the manifest ``earlier`` began."""
-        changed = earlier.differences(self).keys() & self.settings.keys()
         return self.model_copy(
             update={
                 "first_format": earlier.first_format,
-                "chosen": sorted({*earlier.chosen, *changed}),
                 "samples_by_default": earlier.samples_by_default,
                 "task_preset": earlier.task_preset,
             }
@@ -240,7 +240,11 @@ def make_manifest(config: Config, spec: EnvironmentSpec | None) -> Manifest:
         controller=_controller_checksum(config) if config.environment.is_corrected else "",
         # Every launch generates new keys, which must not cause a new revision.
         settings={name: _at_origin(value) for name, value in config.values().items()} | {"node.key": None},
-        chosen=sorted(name for name in chosen_settings(config) if affects_learning(name)),
+        given={
+            name: _at_origin(value)
+            for name, value in sorted(with_toml_types(config.given.source.values).items())
+            if affects_learning(name) or name in PLAN_SETTINGS
+        },
         samples_by_default=spec is not None and _plays_better_by_sampling(config, spec),
         task_preset=None if spec is None else preset_for(config, spec),
         workers=config.environment.worker_count,
@@ -279,8 +283,8 @@ def parse_manifest(text: str, place: Path) -> Manifest:
         with suppress(LookupError, TypeError):  # ``model_validate`` reports missing or mistyped keys.
             check_format(place, tables["format_version"], tables["versions"]["zpala"])
         stored = Manifest.model_validate(tables)
-        return stored.model_copy(update=upgraded_fields(stored))
-    except (ValueError, RecursionError) as error:
+        return stored.model_copy(update=upgraded_fields(stored, tables.get("chosen", ())))
+    except (ValueError, TypeError, RecursionError) as error:
         reason = str(error).partition("\n")[0]
         raise RunDirectoryError(
             f"{place}: the manifest of the run is missing or damaged ({reason}). Copy the run again."

@@ -1,7 +1,7 @@
 """The folder of a study, which has one run for each variant, environment and seed.
 
 STUDY/
-  study.json                        lists the runs, see ``StudyRecord``
+  study.json                        lists the runs and their settings, see ``StudyRecord``
   <variant>/<environment>/seed-N/   a run directory, see ``zpala.runs.directory``
   seed-N/                           the same, if the study has only seeds
   discarded/                        runs that failed, and whose settings or code have changed since
@@ -11,15 +11,14 @@ STUDY/
 import re
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
+from typing import Any
 
-from pydantic import BaseModel, PositiveInt, ValidationError, field_validator
+from pydantic import BaseModel, Field, PositiveInt, ValidationError, field_validator
 
-from zpala.config.study import BASELINE
+from zpala.config.study import BASELINE, STUDY_FILE
 from zpala.errors import RunDirectoryError
 from zpala.runs.directory import STOP_REQUEST, is_locked, write_atomically, writing
 from zpala.runs.manifest import manifest_of_run
-
-STUDY_FILE = "study.json"
 
 
 class StudyRun(BaseModel, frozen=True):
@@ -46,13 +45,32 @@ class StudyRun(BaseModel, frozen=True):
         return directory
 
 
-class StudyRecord(BaseModel):
+class StudySettings(BaseModel, ser_json_inf_nan="constants"):
+    """The settings that the user gave for a study, by dotted name, without its seeds and its directory.
+
+    Attributes:
+        run_file: The run file's settings for all runs.
+        overrides: The command's settings for all runs.
+        variants: Each variant's own settings, and "nodes" if it has its own number of nodes.
+        has_envs: Whether all variants play the environments of the study's runs. The settings then name none.
+    """
+
+    run_file: dict[str, Any] = {}
+    overrides: dict[str, Any] = {}
+    variants: dict[str, dict[str, Any]] = {}
+    has_envs: bool = False
+
+
+class StudyRecord(BaseModel, ser_json_inf_nan="constants"):
     """The content of study.json."""
 
     runs: list[StudyRun]
-    # For each variant, the names of the settings that the user gave, and "nodes" if it has its own number of nodes.
-    given: dict[str, list[str]] = {}
+    settings: StudySettings | None = None
+    # Format 7 had no ``settings``, but their names for each variant.
+    given: dict[str, list[str]] = Field({}, exclude=True)
     cores_per_node: PositiveInt | None = None  # It is kept only if it affects the results.
+    hardware: list[str] = []  # a description of each machine or cluster that has trained runs
+    uses_gpu: bool = False  # whether a run was planned for a GPU
 
 
 def read_study(folder: Path) -> list[StudyRun] | None:
@@ -92,6 +110,12 @@ def started_runs(path: Path) -> list[Path]:
     if study is None:
         return [path]
     return [path / run.directory for run in study if (path / run.directory / "config.toml").exists()]
+
+
+def unstarted_runs(path: Path) -> list[Path]:
+    """Returns the directories of the runs that have not started if ``path`` is a study."""
+    runs = [path / run.directory for run in read_study(path) or ()]
+    return [run for run in runs if not (run / "config.toml").exists()]
 
 
 def request_stop(path: Path) -> None:

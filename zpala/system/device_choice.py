@@ -17,6 +17,7 @@ from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod
 from zpala.system.slurm_allocation import lacks_gpu
 
 FIRST_GPU_VARIABLE = "FIRST_GPU_FROM_ZPALA"  # A study spreads its runs over the GPUs with it.
+PLANNED_GPU_VARIABLE = "GPU_PLANNED_BY_ZPALA"  # A launcher sets it if its plan counts on a GPU.
 _CPU = torch.device("cpu")
 
 
@@ -36,6 +37,8 @@ def choose_device(name: str, node: int) -> DeviceChoice:
     node += int(os.environ.get(FIRST_GPU_VARIABLE, "0"))
     if name == "auto":
         choice = _choose_automatically(node)
+        if choice.device == _CPU and PLANNED_GPU_VARIABLE in os.environ:
+            raise Error(f"this run was planned for a GPU, but {choice.why_no_gpu}. Free it, or use --device cpu.")
     else:
         count = torch.cuda.device_count() if name == "cuda" else 0
         choice = DeviceChoice(torch.device("cuda", node % count) if count else torch.device(name))

@@ -6,10 +6,13 @@ from pathlib import Path
 import pytest
 
 from tests.node.test_run_choice import launch_command, start_run
-from zpala.cluster.study.folder import OWN_NODES, Experiment, StudyFolder
+from zpala.cluster.study.comparability import Experiment
+from zpala.cluster.study.folder import StudyFolder
+from zpala.cluster.study.stored import study_in
+from zpala.config.settings_source import SettingsSource
 from zpala.errors import RunDirectoryError
 from zpala.runs.manifest import SourceFile
-from zpala.runs.study import read_study
+from zpala.runs.study import StudySettings, read_study
 
 STUDY = Path("study")
 
@@ -19,16 +22,21 @@ def in_empty_folder(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
 
 
-def launch(variant="baseline", env="CartPole-v1", seed=1, nodes=1, given=(), exit_code=0, code="first", **settings):
+def launch(
+    variant="baseline", env="CartPole-v1", seed=1, nodes=1, own=None, shared=None, exit_code=0, code="first", **settings
+):
     """Checks and lists one run as a command would, and leaves the files of its node. Returns its directory."""
     folder = StudyFolder(STUDY)
     directory = folder.add(variant, env, seed, has_only_seeds=False)
-    command = launch_command(nodes, environment__id=env, run__seed=seed, run__directory=str(directory), **settings)
-    names = {*given, *(name.replace("__", ".") for name in settings)}
-    sources = {"mine.py": SourceFile(path="/mine.py", checksum=code, text=code)}
+    shared = shared or {}
+    settings = {name.replace("__", "."): value for name, value in settings.items()}
+    named = settings | (own or {})
+    of_run = {"environment.id": env, "run.seed": seed, "run.directory": str(directory)}
+    command = launch_command(nodes, **of_run | shared | settings)
+    sources = {"mine.py": SourceFile(path="/mine.py", checksum=code, text=code)} if code else {}
     command = replace(command, manifest=command.manifest.model_copy(update={"sources": sources}), is_seed=True)
-    folder.check([Experiment(variant, names, command.manifest, nodes)])
-    with folder.opened():
+    folder.check([Experiment(variant, named, shared, command.manifest, nodes)])
+    with folder.opened(StudySettings(overrides=shared, variants={variant: named}, has_envs=True)):
         start_run(command, exit_code=exit_code)
     return directory
 
@@ -63,8 +71,73 @@ def test_a_changed_variant_is_refused(other, settings, name):
         launch(**other, **settings)
 
 
+@pytest.mark.parametrize("env", ["CartPole-v1", "Acrobot-v1"])
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("run.total_env_steps", 20_000),
+        ("algorithm.gamma", 0.5),
+        ("environment.max_episode_steps", 9),
+        ("node.num_envs", 3),
+    ],
+)
+def test_a_new_variant_differs_only_in_what_a_variant_names(name, value, env):
+    shared = {"run.total_env_steps": 1000}
+    launch(shared=shared)
+    with pytest.raises(RunDirectoryError, match=f"no variant names: {name}"):
+        launch("idea", env, shared=shared | {name: value})
+    launch("idea", env, shared=shared, **{name: value})
+    launch("other", env, shared=shared, algorithm__lr=0.1)
+
+
+def test_a_variant_that_names_one_argument_names_no_other():
+    launch(shared={"environment.args.size": 3})
+    with pytest.raises(RunDirectoryError, match=r"names: environment\.args\.size 3 -> 4\."):
+        launch("idea", shared={"environment.args.size": 4}, environment__args__walls=True)
+
+
+def test_a_preset_may_change_all_but_the_budget():
+    launch()
+    launch("ppo", preset="ppo-cartpole")
+    with pytest.raises(RunDirectoryError, match=r"names: run\.total_env_steps 1000000 -> 100000\."):
+        launch("sac", preset="sac-simulator")
+
+
+def stored_study(trust=False, **fields):
+    return study_in(STUDY, {}, SettingsSource("", fields, {}), trust=trust)
+
+
+def test_the_folder_describes_the_study_of_all_its_commands():
+    shared = {"run.total_env_steps": 1000}
+    launch(shared=shared, algorithm__lr=0.1)
+    launch("idea", "Acrobot-v1", seed=2, shared=shared | {"algorithm.lr": 0.2}, algorithm__gamma=0.5)
+    study = stored_study(variants={"new": {"lr": 0.3}})
+    assert (study.envs, study.seeds) == (["CartPole-v1", "Acrobot-v1"], [1, 2])
+    shared["run.directory"] = str(STUDY)
+    assert {variant.name: study.overrides_of(variant, None) for variant in study.variants} == {
+        "baseline": shared | {"algorithm.lr": 0.1},
+        "idea": shared | {"algorithm.lr": 0.2, "algorithm.gamma": 0.5},
+        "new": shared | {"algorithm.lr": 0.3},
+    }
+
+
+def test_a_folder_adds_no_code_of_a_stranger():
+    launch(environment__args__size=3)
+    assert stored_study().variants[0].settings.values == {"environment.args.size": 3}
+    file = STUDY / "study.json"
+    file.write_text(
+        file.read_text().replace(
+            '"environment.args.size"', '"callbacks": ["theirs.py:Callback"], "environment.args.size"'
+        )
+    )
+    launch("idea")
+    with pytest.raises(RunDirectoryError, match=r"theirs\.py.*--trust"):
+        stored_study()
+    assert "run.callbacks" in stored_study(trust=True).variants[0].settings.values
+
+
 def test_only_a_variant_with_its_own_nodes_may_have_another_number():
-    launch("many", nodes=4, given=[OWN_NODES])
+    launch("many", nodes=4, own={"nodes": 4})
     launch(nodes=2)
     assert StudyFolder(STUDY).earlier_nodes() == 2
     with pytest.raises(RunDirectoryError, match="-n"):
@@ -96,9 +169,9 @@ def test_a_new_default_for_the_nodes_does_not_end_a_study():
     launch()
     folder = StudyFolder(STUDY)
     upgraded = launch_command(1, node__games_per_core=3).manifest
-    folder.check([Experiment("baseline", (), upgraded, 1)])
+    folder.check([Experiment("baseline", (), (), upgraded, 1)])
     with pytest.raises(RunDirectoryError, match="games_per_core"):
-        folder.check([Experiment("baseline", ["node.games_per_core"], upgraded, 1)])
+        folder.check([Experiment("baseline", ["node.games_per_core"], (), upgraded, 1)])
 
 
 def test_a_new_comment_does_not_end_a_study():

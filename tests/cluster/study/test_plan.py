@@ -35,6 +35,14 @@ def test_runs_fill_the_machine_before_nodes_do(task, runs):
     assert " | ".join(plans) == PLANS[task, runs]
 
 
+@pytest.mark.parametrize(("machine", "runs"), [(MACHINES[4], 1), (MACHINES[5], 4)])
+def test_runs_with_a_budget_in_time_share_no_gpu(machine, runs):
+    demand = demand_of("breakout", 9, machine)
+    demand = demand._replace(workload=demand.workload._replace(config=demand.workload.config.with_run(time="10m")))
+    assert plan_nodes([demand]) == 1
+    assert plan_study([demand._replace(nodes=1)]) == StudyPlan(runs, runs, 64 // runs)
+
+
 def test_all_runs_get_the_nodes_that_suit_the_least_scalable_one():
     demands = [demand_of(task, 1, MACHINES[1]) for task in ("breakout", "ppo, cartpole")]
     assert (plan_nodes(demands[:1]), plan_nodes(demands)) == (16, 1)

@@ -100,6 +100,18 @@ RUNS: dict[str, dict[str, Any]] = {
     },
 }
 
+# Since format 7. The first command left the preset of its task before format 8.
+TUNED: dict[str, Any] = {"env": "Pendulum-v1", "lr": 1e-3, "nodes": 1, "settings": {"network.hidden_sizes": [8]}}
+STUDY: dict[str, Any] = {
+    "envs": ["CartPole-v1"],
+    "seeds": [1, 2],
+    "variants": {"baseline": {}, "low": {"lr": 1e-4}},
+    "nodes": 1,
+    "parallel": 1,
+    "total_env_steps": 40_000,
+    "settings": {"node.compile": False, "network.hidden_sizes": [8], "run.log_interval_s": 0.25},
+}
+
 
 def observations(policy: zpala.Policy) -> Any:
     """Returns observations that are equal in all versions of NumPy."""
@@ -111,13 +123,18 @@ def actions(policy: zpala.Policy) -> list[Any]:
     return [np.asarray(policy(observation)).tolist() for observation in observations(policy)]
 
 
+def interrupt(name: str, pattern: str) -> None:
+    """Trains ``name`` until its directory has a file that matches ``pattern`` and isn't empty."""
+    with subprocess.Popen([sys.executable, __file__, name]) as process:
+        while process.poll() is None and not any(file.stat().st_size for file in Path("runs", name).glob(pattern)):
+            time.sleep(0.05)
+        process.send_signal(signal.SIGTERM)
+
+
 def train(name: str) -> dict[str, Any]:
     """Trains the run ``name`` until it has a best model, and returns what this version reads from it."""
     run = zpala.Run(Path("runs", name))
-    with subprocess.Popen([sys.executable, __file__, name]) as process:
-        while process.poll() is None and not any(Path(run).glob("nodes/*/checkpoints/best/checksums.json")):
-            time.sleep(0.05)
-        process.send_signal(signal.SIGTERM)
+    interrupt(name, "nodes/*/checkpoints/best/checksums.json")
     results: dict[str, Any] = {
         "actions": actions(zpala.load_policy(run)),
         "best_actions": actions(zpala.load_policy(run, checkpoint="best")),
@@ -129,7 +146,7 @@ def train(name: str) -> dict[str, Any]:
 
 def remove_machine(run: Path) -> None:
     """Removes the machine's name and paths. They are only in logs and in run.json."""
-    for node in run.glob("nodes/*"):
+    for node in run.glob("**/nodes/*"):
         shutil.rmtree(node / "tb", ignore_errors=True)
         for file in node.glob("*.txt"):
             file.unlink()
@@ -149,9 +166,13 @@ def main() -> None:
     Path("game.py").write_text(GAME)
     Path("prices.py").write_text("HIT = 1.0\n")
     Path("results.json").write_text(json.dumps({name: train(name) for name in RUNS}))
-    for name in RUNS:
-        remove_machine(Path("runs", name))
     number = json.loads(Path("runs/sac/run.json").read_text())["format_version"]
+    if number >= 7:
+        interrupt("tuned", "nodes/n0/metrics.jsonl")
+        interrupt("study", "low/*/seed-1/nodes/n0/metrics.jsonl")
+    for run in Path("runs").iterdir():
+        if not run.is_symlink():
+            remove_machine(run)
     with tarfile.open(f"format-{number}.tar.xz", "w:xz", preset=9) as archive:
         for name in ("game.py", "prices.py", "results.json", "runs"):
             archive.add(name, filter=without_owner)
@@ -160,6 +181,6 @@ def main() -> None:
 if __name__ == "__main__":
     if len(sys.argv) > 1:
         with suppress(zpala.TrainingFailed):  # ``train`` stops the run.
-            zpala.train(run_dir=Path("runs", sys.argv[1]), **RUNS[sys.argv[1]])
+            zpala.train(run_dir=Path("runs", sys.argv[1]), **{**RUNS, "tuned": TUNED, "study": STUDY}[sys.argv[1]])
     else:
         main()

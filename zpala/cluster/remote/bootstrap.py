@@ -37,7 +37,7 @@ def check(folder: Path, name: str) -> None:
     from zpala.node.start import check_wandb
 
     add_pickles(shipped.pickles())
-    config = load_config(folder / messages.CONFIG, {})
+    config = load_config(folder / messages.CONFIG, {}, is_stored=True)
     check_wandb(config)
     _, hosts = read_hosts(folder / messages.HOSTS)
     host = next(host for host in hosts if host.name == name)

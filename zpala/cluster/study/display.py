@@ -32,6 +32,7 @@ REDRAW_S = 0.5
 LINE_INTERVAL_S = 30.0  # Without a terminal, a line is printed this often.
 TABLE_INTERVAL_S = 300.0  # and the table of the runs that train
 READ_INTERVAL_S = 10.0  # The files of the runs that wait in Slurm or train there are read this often.
+UNSTARTED_ROWS = 100  # A table with thousands of rows takes seconds to draw.
 SUBMITTED = "submitted"  # the state of a run on Slurm while the launcher watches another one
 _ENDED = (DisplayState.FINISHED, DisplayState.STOPPED, DisplayState.FAILED)
 
@@ -131,7 +132,10 @@ class StudyDisplay:
 
     def show_runs(self) -> None:
         self.pause()
-        self._console.print(Group("", self._table(self._runs), ""))
+        unstarted = [run for run in self._runs if run.state == DisplayState.NOT_STARTED and not run.progress.env_steps]
+        hidden = set(unstarted[UNSTARTED_ROWS:])
+        more = [f"and {len(hidden):,} more run(s) that have not started"] if hidden else []
+        self._console.print(Group("", self._table([run for run in self._runs if run not in hidden]), *more, ""))
 
     def summarise(self) -> None:
         self.show_runs()

@@ -4,11 +4,13 @@ import itertools
 import os
 import re
 import shlex
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
 
+from zpala.cluster.study.comparability import Experiment, setting_differences, unnamed_differences
+from zpala.cluster.study.stored import settings_of, updated
+from zpala.config.study import NODES_FIELD
 from zpala.errors import ConfigError, ExitCode, RunDirectoryError
 from zpala.node.setup.run_choice import has_finished
 from zpala.runs.checkpoints import checkpoint_paths
@@ -25,28 +27,20 @@ from zpala.runs.directory import (
 )
 from zpala.runs.manifest import Differences, Manifest, describe_differences, manifest_of_run
 from zpala.runs.process_status import read_process_facts
-from zpala.runs.study import StudyRecord, StudyRun, read_record, write_record
+from zpala.runs.study import StudyRun, StudySettings, read_record, write_record
 from zpala.system.user_code.file_importer import file_label
 from zpala.system.user_code.references import comparable_name
 
-OWN_NODES = "nodes"  # This name is among the given ones of a variant that has its own number of nodes.
 _DISCARDED = "discarded"
-# A single run may change these when it moves to another machine. They change a variant's results, too.
-_NODE_SETTINGS = ("node.num_envs", "node.overlap", "node.games_per_core")
 _FAILURES = (ExitCode.UNEXPECTED, ExitCode.USAGE, ExitCode.NUMERICAL, ExitCode.ENVIRONMENT)
 
 
-class Experiment(NamedTuple):
-    """A variant on one environment, as the current command describes it."""
-
-    variant: str
-    given: Collection[str]  # see ``StudyRecord.given``
-    manifest: Manifest
-    nodes: int
-
-
 class StudyFolder:
-    """The runs in the folder ``path``, and those that the current command adds. Only ``opened`` writes."""
+    """The runs in the folder ``path``, and those that the current command adds. Only ``opened`` writes.
+
+    Attributes:
+        record: The content of study.json. ``opened`` replaces its runs and settings, and keeps other changes.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -57,9 +51,8 @@ class StudyFolder:
                 f"{path}: another zpala launch trains this study. Wait for its end, or use zpala stop "
                 f"{shlex.quote(str(path))}."
             )
-        record = read_record(path)
-        self.cores_per_node = record.cores_per_node
-        self._given = record.given
+        self.record = record = read_record(path)
+        self._settings = settings_of(path, record)
         self._earlier = {_key(run): run for run in record.runs if (path / run.directory).exists()}
         self._wanted: dict[tuple[str, str, int], StudyRun] = {}
         self._env_ids = {comparable_name(run.env): run.env for run in self._earlier.values()}
@@ -108,10 +101,12 @@ class StudyFolder:
     def check(self, experiments: Sequence[Experiment]) -> None:
         """Raises RunDirectoryError if a run that has begun differs from its variant in ``experiments``.
 
+        It also does so if a new one of them differs from another variant in something that neither names.
+
         A run without a result is only marked as outdated, because the change may be the fix for its failure.
         """
-        for run, manifest in self._begun.items():
-            differences = self._differences(run, manifest, experiments)
+        for run in self._begun:
+            differences = self._differences(run, experiments)
             directory = self.path / run.directory
             if differences and _has_result(directory):
                 raise RunDirectoryError(
@@ -121,7 +116,8 @@ class StudyFolder:
                 )
             if differences:
                 self._outdated.add(run)
-        shared = [experiment.nodes for experiment in experiments if OWN_NODES not in experiment.given]
+        self._check_new(experiments)
+        shared = [experiment.nodes for experiment in experiments if NODES_FIELD not in experiment.named]
         for run in self._begun_with_shared_nodes() if shared else ():
             if self._nodes(run) != shared[0] and _has_result(self.path / run.directory):
                 raise RunDirectoryError(
@@ -129,10 +125,28 @@ class StudyFolder:
                     f"{shared[0]}. Leave out -n. To compare numbers of nodes, add a variant: "
                     f"--variant NAME='-n {shared[0]}'."
                 )
-        self._given |= {experiment.variant: sorted(experiment.given) for experiment in experiments}
+
+    def _check_new(self, experiments: Sequence[Experiment]) -> None:
+        """Compares each experiment that has no result yet with every other variant, if possible on its environment."""
+        with_result = {_key(run)[:2]: run for run in self._begun if _has_result(self.path / run.directory)}
+        variants: dict[str, dict[str, Experiment]] = {}
+        new = [experiment for experiment in experiments if (experiment.variant, experiment.env) not in with_result]
+        kept = [experiment for experiment in experiments if (experiment.variant, experiment.env) in with_result]
+        for experiment in [*map(self._experiment_of, with_result.values()), *kept]:
+            variants.setdefault(experiment.variant, {})[experiment.env] = experiment
+        for now in new:
+            variants.setdefault(now.variant, {})[now.env] = now
+            for variant, by_env in variants.items():
+                other = by_env.get(now.env) or next(iter(by_env.values()))
+                if variant != now.variant and (differences := unnamed_differences(other, now)):
+                    raise RunDirectoryError(
+                        f"{self.path}: the variant {now.variant} would differ from {variant} in something that no "
+                        f"variant names: {describe_differences(differences)}. Give all variants the same value, "
+                        f"or name it among the options of {now.variant}."
+                    )
 
     @contextmanager
-    def opened(self) -> Iterator[list[str]]:
+    def opened(self, command: StudySettings) -> Iterator[list[str]]:
         """Locks the folder, discards the outdated runs, and writes study.json. Yields lines for the user."""
         with writing(self.path):
             self.path.mkdir(parents=True, exist_ok=True)
@@ -146,8 +160,10 @@ class StudyFolder:
                     is_local = read_facts(self.path / run.directory).launcher is LaunchMethod.LOCAL
                     if is_local and run not in self._begun and not _has_result(self.path / run.directory):
                         self._discard(run)
-            record = StudyRecord(runs=self._runs(), given=self._given, cores_per_node=self.cores_per_node)
-            write_record(self.path, record)
+            self.record.runs = self._runs()
+            envs = [run.env for run in self._wanted.values()]
+            self.record.settings = updated(self._settings, command, self.record, envs)
+            write_record(self.path, self.record)
             point_latest(self.path)
             yield lines
         finally:
@@ -172,33 +188,24 @@ class StudyFolder:
         return read_facts(self.path / run.directory).nodes
 
     def _begun_with_shared_nodes(self) -> list[StudyRun]:
-        return [run for run in self._begun if OWN_NODES not in self._given.get(run.variant, ())]
+        return [run for run in self._begun if NODES_FIELD not in self._settings.variants.get(run.variant, ())]
 
-    def _differences(self, run: StudyRun, manifest: Manifest, experiments: Sequence[Experiment]) -> Differences:
-        """Compares ``run``, which has ``manifest``, with its variant in ``experiments``, if it is among them."""
+    def _experiment_of(self, run: StudyRun) -> Experiment:
+        stored = self._settings
+        named = stored.variants.get(run.variant, {})
+        shared = stored.run_file | stored.overrides
+        return Experiment(run.variant, named, shared, self._begun[run], self._nodes(run))
 
-        def has_same_env(experiment: Experiment) -> bool:
-            return comparable_name(experiment.manifest.settings["environment.id"]) == comparable_name(run.env)
-
-        now = max((other for other in experiments if other.variant == run.variant), key=has_same_env, default=None)
+    def _differences(self, run: StudyRun, experiments: Sequence[Experiment]) -> Differences:
+        """Compares ``run``, which has begun, with its variant in ``experiments``, if it is among them."""
+        before = self._experiment_of(run)
+        candidates = [other for other in experiments if other.variant == run.variant]
+        now = max(candidates, key=lambda other: other.env == before.env, default=None)
         if now is None:
             return {}
-        differences = manifest.code_differences(now.manifest)
-        given_before = set(self._given.get(run.variant, now.given))
-        for name, values in manifest.local_differences(now.manifest).items():
-            # If the user gives the same settings as before, but not this one, an upgrade has changed its default.
-            is_chosen = name in now.given or given_before != set(now.given)
-            if name in _NODE_SETTINGS and name in manifest.settings and is_chosen:
-                differences[name] = values
-        if not has_same_env(now):  # Another environment may get other defaults, and has its own spaces and files.
-            names = {*self._given.get(run.variant, ()), *now.given, *(manifest.sources.keys() & now.manifest.sources)}
-            differences = {name: differences[name] for name in sorted(differences.keys() & names - {"environment.id"})}
-        differences.pop("run.seed", None)
-        for name in differences.keys() & (manifest.checksums().keys() & now.manifest.checksums().keys()):
-            differences[name] = ("original", "edited")
-        if self._nodes(run) != now.nodes:
-            differences["nodes"] = (self._nodes(run), now.nodes)
-        return differences
+        return setting_differences(before, now) | (
+            {} if before.nodes == now.nodes else {"nodes": (before.nodes, now.nodes)}
+        )
 
     def _directories_of(self, variant: str) -> str:
         tops = [run.directory.parts[0] for run in self._begun if run.variant == variant]

@@ -93,7 +93,9 @@ def _slots_for(demand: Demand) -> int:
     machine, workload, learning, _, _ = demand
     cores = _cores_of_node(machine, workload)
     slots = machine.cores // cores
-    if machine.gpus:  # Each GPU gets a node, and more only if cores would be idle.
+    if machine.gpus and workload.config.run.time:  # The last run on a shared GPU would have it alone.
+        slots = machine.gpus
+    elif machine.gpus:  # Each GPU gets a node, and more only if cores would be idle.
         slots = machine.gpus * min(max(1, slots // machine.gpus), NODES_PER_GPU)
     node = MachinePlan(1, plan_node(workload, cores, 1, has_gpu=machine.gpus > 0), "")
     fitting = int(STOP_SHARE * machine.memory_bytes) // memory_needed(node, machine, workload, learning)

@@ -2,7 +2,8 @@
 
 A command continues the last run with the same settings, code and nodes, unless that run has
 finished or is still running. Otherwise it starts a new run; only ``--resume`` with the directory
-continues a run that has finished or has other settings.
+continues a run that has finished or has other settings. A run whose time has ended before its
+env_steps continues, too; ``earlier_runs.py`` gives it more time.
 
 ``zpala launch`` on other machines also reattaches to a run that is still running, or whose end no launcher has seen.
 
@@ -21,13 +22,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from zpala.config.sections import Config, RunConfig
+from zpala.config.sections import NO_PRESET, Config
+from zpala.config.study import STUDY_FILE
 from zpala.config.toml_files import file_source
-from zpala.environments.name_resolution import is_atari
 from zpala.errors import ConfigError, RunDirectoryError
 from zpala.gossip.hosts import HostList, parse_hosts
+from zpala.gossip.messages import EndReason
 from zpala.runs.absent_nodes import has_seen_end
-from zpala.runs.checkpoints import checkpoint_paths, is_checkpoint, newest_state
+from zpala.runs.checkpoints import CheckpointSummary, checkpoint_paths, is_checkpoint, newest_state
 from zpala.runs.code_trust import settings_for_resuming
 from zpala.runs.directory import (
     RUNS,
@@ -52,7 +54,6 @@ from zpala.runs.manifest import (
 )
 from zpala.runs.process_status import read_process_facts
 from zpala.runs.rendezvous import Rendezvous, facts_of
-from zpala.runs.study import STUDY_FILE
 from zpala.system.paths import user_path
 from zpala.transport.peers_option import read_hosts
 
@@ -158,7 +159,7 @@ def resumed_launch(argument: Path | None, overrides: Mapping[str, object], *, tr
             f"repeat the run's first command with --init-from {shlex.quote(str(run))} --set run.init_state=true."
         )
     if (run / STUDY_FILE).exists():
-        raise ConfigError(f"{run}: this is a study. To continue it, repeat its command, without --resume.")
+        raise ConfigError(f"{run}: this is a study. To continue it, use zpala launch {run}, without --resume.")
     if not (run / "config.toml").is_file():
         raise ConfigError(
             f"{run}: this is no run directory: it has no config.toml. Name the directory that "
@@ -175,7 +176,7 @@ def resumed_launch(argument: Path | None, overrides: Mapping[str, object], *, tr
         raise ConfigError(
             f"{run}: zpala launch did not start this run. Repeat the command zpala node of {hosts[0].name}."
         )
-    earlier_preset = file_source(run / "config.toml").values.get("preset")
+    earlier_preset = file_source(run / "config.toml").values.get("preset", NO_PRESET)
     if overrides.get("preset") not in (None, earlier_preset):
         raise ConfigError(
             f"--preset {overrides['preset']}: --resume takes all settings from {run / 'config.toml'}, so another "
@@ -194,14 +195,7 @@ def _has_default_budget(run: Path) -> bool:
     """Returns whether the budget of ``run`` is only the default or its preset's, which a given time replaces."""
     check_run_format(run)
     manifest = manifest_of_run(run)
-    if manifest is None or "run.time" in manifest.chosen:
-        return False
-    if "run.total_env_steps" not in manifest.chosen:
-        return True
-    # Outside Atari, a preset that the task has chosen keeps the plain default, which differs from the preset's budget.
-    settings = manifest.settings
-    has_task_preset = settings.get("preset") == manifest.task_preset and not is_atari(settings["environment.id"])
-    return has_task_preset and settings["run.total_env_steps"] == RunConfig().total_env_steps
+    return manifest is not None and "run.total_env_steps" not in manifest.given
 
 
 def starts_anew(run: Path, node: str, resume: ResumeMode) -> bool:
@@ -280,6 +274,8 @@ def _check_named(command: Invocation, run: Path) -> None:
         obstacle = f"has no manifest in {directory}"
     elif not _has_same_nodes(command, run):
         obstacle = "has other nodes"
+    elif _gets_more_time(command, run, differences):
+        obstacle = _why_running(command, run)
     elif differences:
         obstacle = f"has other settings or code: {describe_differences(differences)}"
     else:
@@ -288,6 +284,22 @@ def _check_named(command: Invocation, run: Path) -> None:
         raise RunDirectoryError(
             f"{run}: this run {obstacle}. Start a new one with another --run-dir. {command.advice(run)}."
         )
+
+
+def _gets_more_time(command: Invocation, run: Path, differences: Differences) -> bool:
+    """Returns whether ``command`` only extends the time of ``run``, which has ended before its env_steps."""
+    state = state_at_time_limit(run)
+    time_s = command.config.run.budget.time_s
+    return state is not None and differences.keys() <= {"run.time"} and (time_s or 0) > state.budget_s
+
+
+def state_at_time_limit(run: Path) -> CheckpointSummary | None:
+    """Returns the last state of ``run`` if its budget in time has ended it before its budget in env_steps."""
+    states = filter(None, map(newest_state, _node_directories(run)))
+    state = max(states, key=lambda state: state.cluster_env_steps, default=None)
+    if state is None or state.finish_reason != EndReason.BUDGET or not state.budget_s:
+        return None
+    return state if state.cluster_env_steps < state.budget else None
 
 
 def _unfinished_run(command: Invocation, runs: list[Path]) -> Path | None:
@@ -358,9 +370,11 @@ def _obstacle(command: Invocation, run: Path) -> str:
     if has_finished(run):
         advice = "has finished, and trains further only with a larger --total-env-steps or --time, or another target"
         return "" if command.is_seed else advice
-    if command.is_remote:
-        return ""
-    for directory in command.own_directories(run):
+    return _why_running(command, run)
+
+
+def _why_running(command: Invocation, run: Path) -> str:
+    for directory in () if command.is_remote else command.own_directories(run):
         if _may_be_running(directory):
             return f"is still running, or was killed on another machine ({directory.name} has no exit status)"
     return ""

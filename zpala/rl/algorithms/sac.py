@@ -124,8 +124,9 @@ class SAC(OffPolicy):
     """
 
     CAPABILITIES = Capabilities(heads="twin_critics", uneven_steps=True, squashing=True, correction=True)
-    # These are the defaults of stable-baselines3's SAC.
     DEFAULTS: ClassVar[Mapping[str, object]] = {
+        "run.total_env_steps": 100_000,  # A million would take hours, with an optimiser step for each.
+        # The others are the defaults of stable-baselines3's SAC.
         "environment.num_envs": 1,
         "network.hidden_sizes": [256, 256],
         "network.activation": "relu",

@@ -1,20 +1,21 @@
 """Knows the earlier formats of a run, and translates them while they are read. It never changes a file.
 
 A setting that is added needs no migration if its default keeps the earlier behaviour, and neither does a changed
-default or preset: see ``Manifest.chosen``. For any other change, raise ``FORMAT_VERSION``, and add a step to
+default or preset: see ``Manifest.given``. For any other change, raise ``FORMAT_VERSION``, and add a step to
 ``upgraded_settings`` or ``upgraded_fields``. tests/runs/test_older_formats.py opens real runs of each format.
 """
 
 import functools
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
 
-from zpala.config.precedence import names_that_differ
+from zpala.config.precedence import IMAGE_PRESET, names_that_differ
 from zpala.config.toml_files import toml_tables
+from zpala.environments.name_resolution import is_atari
 from zpala.rl.observation_layout import IMAGE_MIN
 
 # The preset pala is the only difference between the defaults of the formats 5 and 6.
@@ -40,15 +41,45 @@ class StoredRun(Protocol):
     def spaces(self) -> Mapping[str, str]: ...
     @property
     def workers(self) -> int: ...
+    @property
+    def task_preset(self) -> str | None: ...
+    @property
+    def given(self) -> Mapping[str, Any]: ...
 
 
-def upgraded_fields(run: StoredRun) -> dict[str, Any]:
-    """Returns today's values for those fields of a stored manifest that its format lacked or meant otherwise."""
+def upgraded_fields(run: StoredRun, chosen: Collection[str]) -> dict[str, Any]:
+    """Returns today's values for those fields of a stored manifest that its format lacked or meant otherwise.
+
+    Until format 7, a run didn't record the settings that the user gave. Those that differed from the defaults take
+    their place. Format 7 lists them as ``chosen``.
+    """
     fields: dict[str, Any] = {"settings": upgraded_settings(run.settings, run, run.format_version)}
     if run.format_version <= 6:
         fields["first_format"] = run.format_version
-        fields["chosen"] = names_that_differ(run.settings, _defaults_until_format_6(run))
+        chosen = names_that_differ(run.settings, _defaults_until_format_6(run))
+    if run.format_version <= 7:
+        given = {name: value for name, value in fields["settings"].items() if name in chosen and name != "preset"}
+        fields["given"] = given
+        if is_atari(str(run.settings.get("environment.id"))):
+            fields["task_preset"] = IMAGE_PRESET
     return fields
+
+
+def has_preset_of_command(run: StoredRun, given: Collection[str]) -> bool:
+    """Returns whether ``run``, of a format until 7, may be that of a command that names no preset.
+
+    ``given`` has the names of the command's settings.
+    """
+    if "run.init_from" in given:
+        return True
+    preset = run.settings.get("preset")
+    is_game = is_atari(str(run.settings.get("environment.id")))
+    if preset is None:  # In those versions, other settings declined the preset of the task.
+        declining = ("algorithm.name", "network.name") if is_game else ("algorithm.", "network.")
+        return run.task_preset is None or any(name.startswith(declining) for name in given)
+    # A preset that the task has chosen differs from the named one in this setting.
+    adapted = {IMAGE_PRESET: "run.total_env_steps", "ppo-mujoco": "environment.wrappers"}.get(preset)
+    return preset == run.task_preset and (is_game or adapted is None or adapted in {*run.given, *given})
 
 
 def upgraded_settings(settings: Mapping[str, Any], run: StoredRun, format_version: int) -> dict[str, Any]:

@@ -32,10 +32,10 @@ def settings(
     given: dict[str, object] | None = None,
     nodes: int | None = None,
     resume: bool | None = None,
-    seeds: tuple[int, ...] = (),
+    seeds: tuple[int, ...] | None = None,
 ) -> Config:
     overrides = {"preset": "mine", **(given or {})}
-    return settings_of_launch(load_config(None, overrides), None, overrides, nodes, resume=resume, seeds=seeds)
+    return settings_of_launch(load_config(None, overrides), nodes, resume=resume, seeds=seeds)
 
 
 def launch_of(config: Config) -> Invocation:
@@ -62,7 +62,7 @@ def test_a_run_keeps_its_values_through_every_later_resume(preset: Path, caplog:
     for _ in range(2):
         config = settings()
         assert values(config) == (0.9, None)
-        assert values(load_config(toml_files.toml_source(config.to_toml(), ""), {})) == (0.9, None)  # as its nodes do
+        assert values(load_config(toml_files.toml_source(config.to_toml(), ""), {}, is_stored=True)) == (0.9, None)
         assert choose_run(launch_of(config), ResumeMode.UNFINISHED) == run
         add_revision(run / "nodes/n0", make_manifest(config, None))
     assert f"{run} began with other defaults" in caplog.text
@@ -116,11 +116,31 @@ def test_a_node_keeps_the_values_of_its_run(preset: Path) -> None:
     assert values(settings_of_node(None, {**changed, "run.directory": "named"}, hosts, ResumeMode.AUTO)) == (0.9, None)
 
 
+def end_by_time(config: Config, env_steps: int) -> Path:
+    """Leaves a run that has spent the time of ``config`` after ``env_steps``."""
+    budget = config.run.budget
+    state = {"budget": budget.env_steps, "budget_s": budget.time_s}
+    return start_run(launch_of(config), reason="budget", steps=env_steps, state=state)
+
+
+def test_a_repeated_command_gives_a_run_its_time_again_until_it_has_its_env_steps() -> None:
+    given: dict[str, object] = {"run.total_env_steps": 5000, "run.time": "1m"}
+    run = end_by_time(settings(given), 1000)
+    assert settings(given, seeds=()).run.time == settings(given, resume=False).run.time == "1m"
+    assert settings(given | {"run.time": "3m"}).run.directory is None
+    assert start_run(launch_of(settings(given)), steps=1500) == run  # A signal stops it.
+    assert settings(given).run.time == "2m"
+    assert end_by_time(settings(given), 2000) == run
+    assert settings(given).run.time == "3m"
+    assert end_by_time(settings(given), 5000) == run
+    assert (settings(given).run.time, settings(given).run.directory) == ("1m", None)
+
+
 def test_a_run_adds_no_code_to_the_command() -> None:
     command = launch_of(settings())
     command.manifest.settings["run.callbacks"] = ["theirs.py:Callback"]
     run = start_run(command)
-    assert "run.callbacks" not in read_revisions(run / "nodes/n0")[0].chosen
+    assert "run.callbacks" not in read_revisions(run / "nodes/n0")[0].given
     assert settings({"run.directory": str(run)}).run.callbacks == ()
 
 
@@ -129,5 +149,5 @@ def test_an_atari_game_keeps_its_default_preset_after_the_network_has_changed(tm
     (tmp_path / "pala.toml").write_text(f"{BEFORE}[network]\nname = 'nips_cnn'\n")
     run = start_run(launch_of(load_config(None, game)))
     (tmp_path / "pala.toml").write_text(f"{BEFORE}[network]\nname = 'small_cnn'\n")
-    config = settings_of_launch(load_config(None, game), None, game, None, resume=None)
+    config = settings_of_launch(load_config(None, game), None, resume=None)
     assert choose_run(launch_of(config), ResumeMode.UNFINISHED) == run
