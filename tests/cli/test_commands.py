@@ -62,7 +62,7 @@ def test_a_dry_run_checks_the_machines_of_a_hosts_file(run, monkeypatch, tmp_pat
     hosts.write_text("here 127.0.0.1:5670\n")
     status, out, _ = run(*command)
     assert status == 0
-    assert re.fullmatch(r"0  here \(127.0.0.1:5670\)\nplan: 1 node\(s\) over ssh.*\n", out)
+    assert re.fullmatch(r"a2c for .*\n0  here \(127.0.0.1:5670\)\nplan: 1 node\(s\) over ssh.*\n", out)
     for line, problem in (("127.0.0.1", "hosts.txt:1: "), ("b 127.0.0.1:1 python=/absent", "it has no /absent")):
         hosts.write_text(line)
         status, _, error = run(*command)
@@ -222,7 +222,7 @@ def test_the_launcher_and_config_show_name_the_tasks_preset(run, monkeypatch, tm
 def test_a_variant_with_another_learning_rate_keeps_the_preset_of_its_baseline(run, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     variants = ("--variant", "baseline", "--variant", "fast=--lr 0.01", "--variant", "other=--algorithm a2c --lr 0.01")
-    status, out, error = run("launch", "--env", "Pendulum-v1", *variants, "--dry-run")
+    status, out, error = run("launch", "--env", "Pendulum-v1", "--total-env-steps", "1000", *variants, "--dry-run")
     assert status == 0, error
     lines = [line for line in out.splitlines() if f"preset {CONTINUOUS_PRESET} for" in line]
     assert [any(name in line for line in lines) for name in ("baseline", "fast", "other")] == [True, True, False], out

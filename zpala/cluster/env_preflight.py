@@ -72,7 +72,9 @@ class Findings:
 
     is_dry_run: bool = False
     trials: dict[str, PreflightResult] = field(default_factory=dict)  # by ``_trial_key``
-    valid_learners: set[tuple[str, int]] = field(default_factory=set)  # a ``learner_key``, and the number of local nodes
+    valid_learners: set[tuple[str, int]] = field(
+        default_factory=set
+    )  # a ``learner_key``, and the number of local nodes
     learning: dict[str, Learning] = field(default_factory=dict)  # by ``learner_key``
     machines: dict[tuple[str, str], Machine] = field(default_factory=dict)  # by the chosen and the given device
     warnings: list[str] = field(default_factory=list)  # Python shows each warning only in the first preflight check.

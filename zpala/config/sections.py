@@ -71,8 +71,8 @@ class RunConfig(Section):
     total_env_steps: int | None = Field(
         1_000_000,
         ge=1,
-        description="Budget of all nodes together, in env_steps (agent decisions, not frames). "
-        "The last rollouts may exceed it. With sac, the default is 100000.",
+        description="Budget of all nodes in env_steps (agent decisions, not frames), which the last rollouts "
+        "may exceed. SAC's is 100000.",
     )
     time: Annotated[str, BeforeValidator(lambda value: format_duration(parse_duration(value)))] | None = Field(
         None,
