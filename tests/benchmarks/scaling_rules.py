@@ -35,7 +35,7 @@ from zpala.gossip.partners import OfferRateLimit
 RULES = ("true", "growing_batch")
 EPISODES = 100
 RUN_LIMIT_S = 1800.0
-MINATAR = "--env MinAtar/Breakout-v1 --num-envs 16 --set algorithm.optimizer=adam --lr 2e-3"
+MINATAR = "--env MinAtar/Breakout-v1 --preset none --num-envs 16 --set algorithm.optimizer=adam --lr 2e-3"
 # On crowded cores, short timeouts would declare healthy nodes dead.
 SETTINGS = (
     "node.threads=1 node.compile=false gossip.dead_s=120 gossip.exchange_timeout_s=120 gossip.start_timeout_s=900"

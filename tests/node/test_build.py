@@ -71,6 +71,8 @@ def test_another_algorithm_has_another_config_fingerprint(name: str) -> None:
     )
     if name in ("ppo", "dqn", "sac"):  # They share their steps.
         others.add("batch")
+    if name == "sac":  # It has its own default.
+        others.add("budget")
     changed = {field for field, value in agreed("a2c", environment=environment).items() if found.get(field) != value}
     defaults = ALGORITHMS["a2c"].Settings.model_fields.keys()  # each algorithm has its own
     assert changed - defaults == (others if name != "a2c" else set())
