@@ -70,6 +70,13 @@ def test_nodes_that_insist_on_a_gpu_share_one_only_if_they_name_it(
     assert [choose_device(name, node).device.index for node in range(3)] == indices
 
 
+def test_a_node_that_was_planned_for_a_gpu_does_not_take_the_cpu(errors: list[str], monkeypatch) -> None:
+    errors.append("CUDA error: out of memory")
+    monkeypatch.setenv(WORKING_GPUS_VARIABLE, "0")
+    with pytest.raises(Error, match=r"out of memory.*--device cpu"):
+        choose_device("auto", 0)
+
+
 @pytest.mark.parametrize(("error", "ending"), [(OLD_DRIVER, "(found version 12040)"), (OLD_GPU, "on the device")])
 def test_auto_takes_the_cpu_if_no_kernel_runs(errors: list[str], error: str, ending: str) -> None:
     errors.append(error)

@@ -18,7 +18,7 @@ from zpala.system.child_process import START_LIMIT_S, ChildProcess, StartMethod
 from zpala.system.slurm_allocation import lacks_gpu
 
 FIRST_GPU_VARIABLE = "FIRST_GPU_FROM_ZPALA"  # A study spreads its runs over the GPUs with it.
-WORKING_GPUS_VARIABLE = "WORKING_GPUS_FROM_ZPALA"  # the indices that a launcher has found usable, such as "0 2"
+WORKING_GPUS_VARIABLE = "WORKING_GPUS_FROM_ZPALA"  # the indices that a launcher has planned with, such as "0 2"
 _CPU = torch.device("cpu")
 
 
@@ -37,6 +37,8 @@ def choose_device(name: str, node: int, nodes: int = 1) -> DeviceChoice:
     """
     if name == "auto":
         choice = _choose_automatically(node, nodes)
+        if choice.device == _CPU and os.environ.get(WORKING_GPUS_VARIABLE):
+            raise Error(f"this run was planned for a GPU, but {choice.why_no_gpu}. Free it, or use --device cpu.")
     else:
         gpus = _preferred_gpus(node, nodes) if name == "cuda" else []
         choice = DeviceChoice(gpus[0] if gpus else torch.device(name))
