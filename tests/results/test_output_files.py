@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from zpala.errors import RunDirectoryError
+from zpala.results.onnx_export import export
+from zpala.errors import ConfigError, RunDirectoryError
 from zpala.results.output_files import writing
 
 
@@ -25,3 +26,8 @@ def test_a_file_that_cannot_be_written_is_named_and_leaves_nothing(tmp_path: Pat
     with pytest.raises(RunDirectoryError, match=r"video\.gif.*--out"), writing(out) as path:
         path.touch()
     assert list(tmp_path.iterdir()) == [out]
+
+
+def test_an_export_refuses_the_name_of_another_format(tmp_path):
+    with pytest.raises(ConfigError, match=r"a\.zip.*ends in \.onnx"):
+        export(tmp_path, tmp_path / "a.zip")

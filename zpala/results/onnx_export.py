@@ -177,6 +177,8 @@ def export(
     trust: bool = False,
 ) -> str:
     """Writes the policy of ``run`` to the ONNX file ``out``, and returns a description of its inputs and outputs."""
+    if out.suffix.lower() != ".onnx":
+        raise ConfigError(f"--out {out}: zpala export writes only ONNX files. Give a name that ends in .onnx.")
     try:
         import onnxruntime  # noqa: F401
         import onnxscript  # noqa: F401 - torch.onnx needs it
