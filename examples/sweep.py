@@ -37,7 +37,8 @@ def objective(trial: optuna.Trial) -> float:
     run = train(settings=trial.params, callbacks=[Report(trial)], run_dir=f"{folder}/trial{trial.number}")
     if "custom/pruned" in run.metrics():
         raise optuna.TrialPruned
-    return float(run.metrics()["charts/episodic_return"][-1])
+    # The training return lags behind the agent, and includes its exploration.
+    return run.evaluate(episodes=20).scores[-1].mean
 
 
 if __name__ == "__main__":
