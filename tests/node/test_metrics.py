@@ -178,3 +178,15 @@ def test_the_episodes_for_a_target_outlast_a_short_absence_from_the_run(skipped:
     record(report, [Episode(0, 1.0, 100)] * 3)
     report.skip(skipped)
     assert report.episode_means(100).return_count == kept
+
+
+def test_a_run_of_less_than_a_second_has_a_curve_with_the_digits_of_small_returns() -> None:
+    report = MetricsAggregator(ProgressCounters(Budget(BUDGET)), frame_skip=1, interval_s=10.0, now=0.0)
+    record(report, [Episode(0, -0.00012345, 1)])
+    rows = []
+    for env_steps in range(0, BUDGET + 1, 50):
+        report.progress.cluster_env_steps = env_steps
+        if report.due(0.5):
+            rows.append(row_of(report, 0.5, env_steps=env_steps, updates=1))
+    assert [row["env_steps"] for row in rows] == list(range(250, BUDGET, 250))
+    assert rows[-1]["charts/episodic_return"] == -0.00012345

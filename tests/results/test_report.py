@@ -77,7 +77,7 @@ def test_only_the_finished_runs_of_a_study_count_and_the_others_are_named(tmp_pa
     result = evaluate_paths([tmp_path], SHORT)
     curves = plot_runs([tmp_path], out=None)
     assert [score.node for score in result.scores] == ["seed 1", "seed 2", "2 seeds"]
-    assert "of 2 runs after 9 env_steps of all nodes: mean 1.5\n" in curves
+    assert "of 2 runs after 9 env_steps of all nodes: mean 1.50\n" in curves
     for text in (result.table(), curves):
         for seed, state in ((3, "unfinished"), (4, "failed"), (5, "not started")):
             assert f"left out ({state}): baseline/CartPole-v1/seed-{seed}" in text

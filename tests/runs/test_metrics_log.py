@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from zpala.runs.metrics_log import MetricsLog, read_rows
+from zpala.runs.metrics_log import format_return, MetricsLog, read_rows
 
 ROW: dict[str, float | int | str] = {
     "node": "n0",
@@ -118,3 +118,8 @@ def test_a_broken_tensorboard_ends_nothing(tmp_path: Path, caplog: pytest.LogCap
         log.log(ROW)
     assert len(list(read_rows(tmp_path / "metrics.jsonl"))) == 1
     assert caplog.text.count("can't write TensorBoard") == 1
+
+
+def test_a_return_has_at_least_three_significant_digits() -> None:
+    values = (1234.56, 12.34, 0.5, -0.001234, 1.234e-9, -0.0)
+    assert list(map(format_return, values)) == ["1234.6", "12.3", "0.500", "-0.00123", "1.23e-09", "0.00"]

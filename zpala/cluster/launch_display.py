@@ -31,6 +31,7 @@ from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ExitCode
 from zpala.gossip.messages import EndReason
 from zpala.node.reporting.evaluation import describe_best
+from zpala.node.reporting.metrics import FIRST_INTERVAL_S
 from zpala.node.reporting.next_commands import describe_next_commands, zpala_executable
 from zpala.node.setup.plan_messages import PLAN_PREFIX
 from zpala.runs.checkpoints import checkpoint_paths
@@ -145,6 +146,7 @@ class RunProgressDisplay:
         self._messages = _Messages(names)
         self._file_was_missing = False  # whether a node has logged a FileNotFoundError
         self._printed_at = self._started
+        self._printed_time_s = -math.inf  # the nodes' training time in the last line of progress
         self._last_printed: object = None  # the progress or states printed last, to detect repetitions
 
     def __enter__(self) -> RunProgressDisplay:
@@ -241,8 +243,12 @@ class RunProgressDisplay:
         if progress.training_return is not None:
             self._returns.append(progress.training_return)
         summary = (progress.env_steps, progress.peers)
-        if self._live is None and summary != self._last_printed:
+        trained_s = max(node.row.get("time_s", 0.0) for node in self.nodes.values())
+        # A short run logs many rows per second, for its curve.
+        is_too_soon = 0 < trained_s - self._printed_time_s < min(self._config.run.log_interval_s, FIRST_INTERVAL_S) / 2
+        if self._live is None and summary != self._last_printed and not is_too_soon:
             self._last_printed = summary
+            self._printed_time_s = trained_s
             self.tell(self.line())
 
     def refresh(self) -> None:

@@ -32,7 +32,7 @@ from zpala.results.run_selection import name_runs, unfinished_state
 from zpala.results.score_summary import GameReturns, Summary, summarise
 from zpala.results.score_table import ScoreTable
 from zpala.runs.absent_nodes import best_elsewhere
-from zpala.runs.metrics_log import EVAL
+from zpala.runs.metrics_log import EVAL, format_return
 from zpala.runs.progress import NodeMetrics, progress_of
 from zpala.system.tables_and_progress import METRICS_SHOWN, render_table
 
@@ -180,7 +180,7 @@ def _cell(value: float | None, form: str) -> str:
 
 def _describe_seeds(panel: Panel) -> list[str]:
     """Returns a line of text for each experiment with several runs, with their mean at the end of the shortest run."""
-    y_format = ".1f" if panel.metric is None else ".4g"
+    formatted = format_return if panel.metric is None else "{:.4g}".format
     lines = []
     for label, seeds in panel.experiments.items():
         curves = [line for line in map(panel.run_line, seeds) if len(line[0])]
@@ -188,9 +188,9 @@ def _describe_seeds(panel: Panel) -> list[str]:
             continue
         reached, mean, error = seeds_curve(curves)
         if len(reached):
-            uncertainty = "" if np.isnan(error[-1]) else f", standard error {error[-1]:{y_format}}"
+            uncertainty = "" if np.isnan(error[-1]) else f", standard error {formatted(error[-1])}"
             lines.append(
                 f"{label}: {panel.metric or 'training return'} of {len(curves)} runs after "
-                f"{reached[-1]:{_x_format(panel.over)}} {AXES[panel.over]}: mean {mean[-1]:{y_format}}{uncertainty}"
+                f"{reached[-1]:{_x_format(panel.over)}} {AXES[panel.over]}: mean {formatted(mean[-1])}{uncertainty}"
             )
     return lines

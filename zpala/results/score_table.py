@@ -15,6 +15,7 @@ from zpala.results.atari_scores import SUBSETS, human_normalized
 from zpala.results.estimates import CONFIDENCE, RUNS_MIN, TOTAL_RUNS_MIN, Band, standard_error
 from zpala.results.output_files import text_cell
 from zpala.results.score_summary import HUMAN, IMPROVEMENT, IQM, MEDIAN, MIN_MAX, GameReturns, Summary
+from zpala.runs.metrics_log import TINY, decimals_for
 from zpala.system.stdio import printable
 from zpala.system.tables_and_progress import render_table
 
@@ -169,8 +170,7 @@ class ScoreTable:
         games = []
         for game, entries in by_game.items():
             first = next(iter(entries.values()))
-            decimals = _decimals(max(abs(entry.returns[-1].mean()) for entry in entries.values()))
-            cells = {variant: self._game_cell(entry, decimals) for variant, entry in entries.items()}
+            cells = {variant: self._game_cell(entry) for variant, entry in entries.items()}
             games.append([first.title, *(cells.get(variant, "no run") for variant in variants)])
             if has_human_column:
                 score = human_normalized(game, float(first.returns[-1].mean()))
@@ -189,11 +189,12 @@ class ScoreTable:
             return f"P(better than {self.summary.baseline})"
         return {MEDIAN: "normalised median", IQM: "normalised IQM"}.get(statistic, statistic)
 
-    def _game_cell(self, entry: GameReturns, decimals: int) -> str:
+    def _game_cell(self, entry: GameReturns) -> str:
         mean, error = mean_and_error(entry)
-        text = f"{mean:z,.{decimals}f}"
+        form = ".2e" if 0 < abs(mean) < TINY else f"z,.{decimals_for(mean)}f"
+        text = format(mean, form)
         if error is not None:
-            text += f" ± {error:,.{decimals}f}"
+            text += f" ± {error:{form}}"
         if len(entry.seeds) < self._most_runs():
             text += f" (n={len(entry.seeds)})"
         return f"{text}*" if entry.is_unfinished else text
@@ -211,11 +212,6 @@ TABLE_FORMATS: Mapping[str, Callable[[ScoreTable], str]] = {
     ".md": ScoreTable.markdown,
     ".tex": ScoreTable.latex,
 }
-
-
-def _decimals(size: float) -> int:
-    """Returns the number of decimals that gives ``size`` at least three significant digits."""
-    return max(0, 2 - math.floor(math.log10(size))) if size else 1
 
 
 def _one_line(text: str) -> str:

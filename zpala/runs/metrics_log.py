@@ -30,6 +30,7 @@ EVAL_ENV_STEPS = "eval/cluster_env_steps"  # the env_steps at which the model wa
 OF_RUN = ("charts/cluster_return", "charts/cluster_crashed_share")
 OF_NODE = ("charts/episodic_return", "charts/crashed_share")
 NUMBER_MAX = 1e18  # A larger metric is ignored. Metrics from other machines are untrusted.
+TINY = 1e-6  # A smaller return is written with an exponent.
 
 _log = logging.getLogger(__name__)
 
@@ -162,16 +163,19 @@ def format_number(row: Row, key: str, form: str = ",.0f") -> str:
 def format_return(value: object, crashed_share: object = None) -> str:
     """Formats an episode return, or gives "-" if ``value`` is not a number.
 
-    Returns below 10 get two decimals instead of one, because many tasks have returns from 0 to 1.
-    If episodes have crashed, their share follows: ``-20.5 (3 % crashed)``.
+    It has at least one decimal and three significant digits. If episodes have crashed, their share follows: ``-20.5 (3 % crashed)``.
     """
     if not isinstance(value, int | float) or not abs(value) < 1e308:  # It may be NaN, or too large for a float.
         return "-"
-    decimals = 1 if abs(value) >= 10 else 2
-    text = f"{value:.{decimals}f}"
+    text = f"{value:.2e}" if 0 < abs(value) < TINY else f"{value:z.{max(1, decimals_for(value))}f}"
     if isinstance(crashed_share, int | float) and crashed_share > 0:
         return f"{text} ({max(100 * crashed_share, 1):.0f} % crashed)"
     return text
+
+
+def decimals_for(value: float) -> int:
+    """Returns the number of decimals that gives ``value`` at least three significant digits."""
+    return max(0, 2 - math.floor(math.log10(abs(value)))) if value else 2
 
 
 def returns_of(row: Row) -> dict[str, float]:

@@ -24,6 +24,8 @@ from zpala.rl.rollout import Rollout
 from zpala.system.memory import used_bytes
 
 EPISODES = 100  # returns are means over the last 100 finished episodes
+CURVE_POINTS = 40  # However short a run is, it logs about this many rows.
+FIRST_INTERVAL_S = 1.0
 
 Row = dict[str, float | int | str]
 
@@ -101,6 +103,7 @@ class MetricsAggregator:
         self._grown_at = now  # the time of the last row that had more env_steps than the one before
         self._growth = 0  # the env_steps that the row at ``_grown_at`` added
         self._row_requested = False
+        self._last_point = 0  # the ``_curve_point`` of the last row
         self._last_cpu_s = time.process_time()
         self._episodes: deque[_EpisodeSummary] = deque(maxlen=EPISODES)
         # The last episodes in the order of their start times. This unbiased sample decides whether a target is met.
@@ -122,6 +125,7 @@ class MetricsAggregator:
     def start(self, now: float) -> None:
         """Starts the clocks, so that speeds don't include the wait for other nodes."""
         self._started = self._last_row_at = self._grown_at = now
+        self._last_point = self._curve_point()
         self._last_cpu_s = time.process_time()
 
     def elapsed_s(self, now: float) -> float:
@@ -275,10 +279,22 @@ class MetricsAggregator:
         self._row_requested = True
 
     def due(self, now: float) -> bool:
-        if self._row_requested:
+        if self._row_requested or self._last_point < self._curve_point() < CURVE_POINTS:  # The end has its own row.
             return True
-        # The first intervals are shorter, so that short runs have curves, too.
-        return now - self._last_row_at >= min(self._interval_s, 1.0 + self.elapsed_s(now) / 4)
+        # The first intervals are shorter, so that the user soon sees progress.
+        return now - self._last_row_at >= min(self._interval_s, FIRST_INTERVAL_S + self.elapsed_s(now) / 4)
+
+    @property
+    def shortest_interval_s(self) -> float:
+        """The least time between two rows that the clock makes due. Only the budget makes rows due sooner."""
+        return min(self._interval_s, FIRST_INTERVAL_S)
+
+    def _curve_point(self) -> int:
+        """Returns how many of the ``CURVE_POINTS`` equal parts of the budget are spent."""
+        progress = self.progress
+        return int(
+            CURVE_POINTS * progress.budget.fraction(progress.cluster_env_steps + progress.open_env_steps, progress.time)
+        )
 
     def row(self, now: float, open_env_steps: int = 0) -> Row:
         """Returns the metrics since the last call, by TensorBoard tag, and starts a new interval.
@@ -313,7 +329,7 @@ class MetricsAggregator:
             self.check_targets()
         if episodes:
             returns, lengths, metrics, crashes = zip(*episodes, strict=True)
-            row["charts/episodic_return"] = round(_mean(returns), 3)
+            row["charts/episodic_return"] = float(f"{_mean(returns):.7g}")
             row["charts/crashed_share"] = round(_mean(crashes), 4)
             row["charts/episodic_length"] = round(_mean(lengths), 1)
             row |= {name: float(f"{mean:.6g}") for name, mean in metric_means(metrics).items()}
@@ -327,6 +343,7 @@ class MetricsAggregator:
                 if (spent_s := watch.take_lap_s())
             }
         self._last_row_at = now
+        self._last_point = self._curve_point()
         self._last_env_steps = env_steps
         self._last_updates = updates
         self._last_cpu_s = cpu_s
@@ -389,7 +406,7 @@ def gossip_row(connection: GossipConnection, elapsed_s: float, cluster_env_steps
     # The nodes of a run end one after the other, but the last row should cover all of them.
     complete = connection.view_before_leave or view
     if complete.return_count:
-        row["charts/cluster_return"] = round(complete.return_mean, 3)
+        row["charts/cluster_return"] = float(f"{complete.return_mean:.7g}")
         row["charts/cluster_return_count"] = complete.return_count
         row["charts/cluster_crashed_share"] = round(complete.crashed_share, 4)
     if view.cluster_rate:

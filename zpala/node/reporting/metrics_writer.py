@@ -33,6 +33,7 @@ class MetricsWriter:
     metrics: MetricsLog
     console: Console
     _trained_until: float = 0.0
+    _printed_at: float = 0.0
     newest: Row = field(default_factory=dict)  # The rows of the last evaluations repeat these values.
 
     def write_if_due(self) -> None:
@@ -42,20 +43,23 @@ class MetricsWriter:
             self._follow_simulators()
             self.episode_length_check.check(self.report.elapsed_s(now))
         if self.report.due(now):
-            self._write(now, self.report.progress.open_env_steps)
+            row = self._write(now, self.report.progress.open_env_steps)
+            if now - self._printed_at >= self.report.shortest_interval_s:
+                self._printed_at = now
+                self.console.row(row)
         self._trained_until = time.monotonic()
 
     def write_last(self) -> None:
         """Writes the last row of training metrics. Its speed excludes the time of the final averaging with peers."""
         if self._trained_until:
-            self._write(self._trained_until, open_env_steps=0)
+            self.console.row(self._write(self._trained_until, open_env_steps=0))
 
     def write_last_evaluations(self) -> None:
         row = {name: value for name, value in self.newest.items() if not name.startswith(EVAL)}
         while row and (result := self.evaluations.take_result()):
             self.metrics.log({**row, **self.evaluations.baseline, **result})
 
-    def _write(self, now: float, open_env_steps: int) -> None:
+    def _write(self, now: float, open_env_steps: int) -> Row:
         restore_loggers()  # An environment may configure logging in any step.
         progress = self.report.progress
         own = self.report.row(now, open_env_steps)
@@ -80,7 +84,7 @@ class MetricsWriter:
         self.newest = {**self.newest, **row}
         self.metrics.log(row)
         self.connection.proxy.show_returns(returns_of(row))
-        self.console.row(row)
+        return row
 
     def _follow_simulators(self) -> None:
         """Tells ``episode_length_check`` the run's number of environment instances, and their mean steps so far."""
