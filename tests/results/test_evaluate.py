@@ -428,12 +428,57 @@ def test_nodes_with_run_directories_of_their_own(tmp_path: Path) -> None:
 
 
 def test_short_games_are_not_counted_more_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(evaluate, "EVALUATION_MAX", 3)
+    """With two environments, one gets the seeds of all short episodes, and the other those of the long ones."""
+    monkeypatch.setattr(evaluate, "EVALUATION_MAX", 2)
     config = configure(LENGTHS)
-    games = play(config, parameters_of(config, 0), episodes=12)
-    per_environment = [[game.length for game in games if game.environment == index] for index in range(3)]
-    assert [len(lengths) for lengths in per_environment] == [4, 4, 4]
-    assert all(sorted(lengths) == [1, 1, 10, 10] for lengths in per_environment)
+    assert sorted(game.length for game in play(config, parameters_of(config, 0), episodes=12)) == [1] * 6 + [10] * 6
+
+
+class Lottery(Lengths):
+    """Its first reward depends only on the seed. A third of its episodes then end, and the others have a ``fate``."""
+
+    def __init__(self, fate: str = "end") -> None:
+        self._fate = fate
+
+    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> Any:
+        gymnasium.Env.reset(self, seed=seed)
+        self._prizes = [float(self.np_random.integers(10**6))]
+        self._is_short = self._prizes[0] % 3 == 0
+        return np.zeros(2, np.float32), {}
+
+    def step(self, action: np.int64) -> Any:
+        if self._prizes:
+            return np.zeros(2, np.float32), self._prizes.pop(), self._is_short, False, {}
+        if self._fate == "crash":
+            raise ArithmeticError("diverged")
+        return np.zeros(2, np.float32), 0.0, self._fate == "end", False, {}
+
+
+def lotteries(num_envs: int) -> Any:
+    return gymnasium.vector.SyncVectorEnv([Lottery] * num_envs)
+
+
+@pytest.mark.parametrize(
+    ("name", "args"),
+    [("Lottery", {}), ("Lottery", {"fate": "crash"}), ("Lottery", {"fate": "stay"}), ("lotteries", {})],
+)
+def test_episode_k_has_the_same_seed_with_any_number_of_environments(name: str, args: dict[str, str]) -> None:
+    config = configure(f"{__name__}:{name}", **args)
+    agent = EvaluatedAgent("n0", parameters_of(config, 0))
+    prizes = [np.random.default_rng(seed).integers(10**6) for seed in evaluate.episode_seeds(0, 7)]
+    for count in (2, 3, 8):
+        played = evaluate.play(config.with_num_envs(count), agent, EvaluationOptions(7, has_worked=True), limit=5)
+        assert [episode.return_ for episode in played.episodes] == prizes
+
+
+@pytest.mark.parametrize("env", ["CartPole-v1", pytest.param("ALE/Breakout-v5", marks=pytest.mark.slow)])
+def test_shipped_vector_environments_play_the_same_episodes_in_any_size(env: str) -> None:
+    config = load_config(
+        None, {"environment.id": env, "environment.max_episode_steps": 400, "network.hidden_sizes": [8]}
+    )
+    parameters = parameters_of(config, 0)
+    few, many = ([game[1:3] for game in play(config, parameters, episodes=5, num_envs=count)] for count in (2, 5))
+    assert few == many
 
 
 def test_the_games_are_as_many_as_asked_for() -> None:

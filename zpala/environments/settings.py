@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, Field, field_validator
+from pydantic import BaseModel, Field, PrivateAttr, field_validator
 
 from zpala.settings_base import Section
 from zpala.system.user_code.file_importer import absolute_file, file_label
@@ -24,6 +24,8 @@ class SimulatorProfile(BaseModel, frozen=True):
 
 class EnvironmentConfig(Section):
     """The section ``[environment]``: which environment to train on, and how to step it."""
+
+    _is_seeded: bool = PrivateAttr(False)  # It is no setting, because only an evaluation sets it.
 
     id: str = Field(
         "CartPole-v1",
@@ -150,6 +152,16 @@ class EnvironmentConfig(Section):
         if not isinstance(self.controller, str):
             return str(self.controller).removesuffix(".0")
         return file_label(self.controller)
+
+    @property
+    def needs_seeds(self) -> bool:
+        """Whether each episode must get its own seed, which a vector environment can't give it."""
+        return self._is_seeded or self.controller is not None  # Agent and controller must play the same episodes.
+
+    def with_seeded_episodes(self) -> EnvironmentConfig:
+        copy = self.model_copy()
+        copy._is_seeded = True  # noqa: SLF001  # It has the same class.
+        return copy
 
     @property
     def label(self) -> str:

@@ -1,9 +1,9 @@
 """``zpala eval`` for one run: evaluates the average of the nodes' parameters, and on request the agent of every node.
 
 It also measures how far the nodes' parameters are from that average. It reads run directories and
-writes nothing. All agents get the same seeds, which differ from those of training. Each environment
-plays a fixed number of episodes. Otherwise short episodes, which end first, would count more often
-than long ones.
+writes nothing. Episode k has the same seed for every agent and any number of environments, and the seeds differ from
+those of training. Each environment plays a fixed share of them. Otherwise short episodes, which end first, would count
+more often than long ones.
 """
 
 import json
@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
@@ -34,7 +35,7 @@ from zpala.environments.name_resolution import AtariGame, resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
-from zpala.environments.stepping.preflight import time_limit_of
+from zpala.environments.stepping.preflight import is_shipped, time_limit_of
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import ConfigError, list_names
 from zpala.results.atari_scores import game_name, human_normalized, protocol_of, recorded_environment
@@ -94,8 +95,8 @@ class Score:
         crashed_share: Share of the episodes that ended with a crash of the environment. They count
             with their return up to the crash.
         outcomes: One dictionary per episode, with "return", "crashed", "length" and the episode's metrics.
-            With a controller, it also has the "seed" of its reset, unless the environment is a vector environment.
-            Episodes are ordered by environment, so that the outcomes of two scores pair up by index.
+            It also has the "seed" of its reset, unless the environment is a vector environment.
+            Episodes are in the order of their seeds, so that the outcomes of two scores pair up by index.
         human_normalized: For the 57 usual Atari games in their default mode, the mean return on a scale from random
             play (0) to a professional human tester (1), with the scores of Wang et al. 2016 (arXiv 1511.06581).
             Otherwise it is None.
@@ -220,7 +221,7 @@ def _cells(score: Score, metrics: Sequence[str]) -> dict[str, str]:
         "std": format_return(score.std),
         "min": format_return(score.minimum),
         "max": format_return(score.maximum),
-        "length": format_return(score.length),
+        "length": f"{score.length:.1f}",
         **human,
         **{name: format_number(score.metrics, name, ".4g") for name in metrics},
         "distance from average": "-" if score.node == CONTROLLER else f"{score.distance:.2e}",
@@ -424,29 +425,37 @@ def play(
     If the environment has no time limit, an episode is cut off after ``limit`` env_steps.
     """
     settings = config.environment
+    if is_shipped(settings):  # The user's single environment may take other arguments than its vector environment.
+        settings = settings.with_seeded_episodes()
     played = PlayedEpisodes()
+    seeds = episode_seeds(options.seed, options.episodes)
     cores = available_cores()
     threads = min(torch.get_num_threads(), cores)
     pool_options = PoolOptions(
         threads=threads,
         states=agent.wrapper_states,
-        reseeds=settings.controller is not None,
+        reseeds=True,
         has_worked=lambda: options.has_worked or bool(played.episodes),
         check=lambda: options.watch(played),
     )
     fitting = settings.num_envs if is_vector(settings) else settings.fitting(cores)
     with temporary_instances(EVALUATION_MAX, evaluation=True) as temporary:
         instances = options.instances or temporary
-        # If episodes were cut off, new environment instances play the remaining episodes.
+        # After crashes and cut-off episodes, new environment instances play the remaining episodes.
         while missing := options.episodes - len(played.episodes):
             count = options.num_envs or fitting
             if not takes_num_envs(settings.id):  # The user's vector factory may support only one size.
                 count = min(count, missing, len(instances))
             first = instances[0]
             used = numbered_instances(first.index, count, first.directory.parent, evaluation=True)
-            *seeds, sampler_seed = environment_seeds(options.seed, len(played.episodes), count)
-            sampler = torch.Generator().manual_seed(sampler_seed) if options.stochastic else None
-            with playing_pool(settings, used, seeds, pool_options) as pool:
+            waiting = [seed for seed, episode in _by_seed(played.episodes, seeds).items() if episode is None]
+            # Only the first reset of a vector environment takes seeds, so each of its environments plays one episode.
+            wanted = min(missing, count) if is_vector(settings) else missing
+            first_seeds = [*waiting, *range(seeds.stop, seeds.stop + count)][:count]
+            seed_after = partial(_seed_after, dict(zip(waiting, waiting[count:], strict=False)), len(seeds) + count)
+            # The environments' global generators have the same seed, and must give other numbers.
+            sampler = torch.Generator().manual_seed(waiting[0] + 2**30) if options.stochastic else None
+            with playing_pool(settings, used, first_seeds, replace(pool_options, seed_after=seed_after)) as pool:
                 spec = pool.format.spec
                 if manifest is not None and not played.episodes:
                     compare_with_training(config, spec, manifest)
@@ -461,36 +470,55 @@ def play(
                     else:
                         algorithm = load_agent(config, spec, agent.parameters, torch.device(options.device))
                         steps = turns(algorithm, pool, sampler)
-                    _play_equal_shares(steps, pool, missing, limit, played)
+                    _play_equal_shares(steps, pool, wanted, limit, played)
                 played.warnings |= pool.warnings
+    played.episodes = list(filter(None, _by_seed(played.episodes, seeds).values()))
     return played
 
 
-def environment_seeds(seed: int, episodes: int, count: int) -> list[int]:
-    """Derives seeds for ``count`` environments, and a last one for sampling actions.
+def episode_seeds(seed: int, episodes: int) -> range:
+    """Returns the seeds of an evaluation's episodes.
 
-    ``episodes`` is the number played so far, so that replacement environments get new seeds.
+    They are consecutive, because a vector environment adds each environment's index to the seed of its reset.
     """
-    *words, sampler_seed = np.random.SeedSequence([_SEED_SALT, seed, episodes]).generate_state(count + 1).tolist()
-    return [*(word & 0x7FFFFFFF for word in words), sampler_seed]
+    first = int(np.random.SeedSequence([_SEED_SALT, seed]).generate_state(1)[0]) % 2**30
+    return range(first, first + episodes)
+
+
+def _seed_after(successors: Mapping[int, int], distance: int, seed: int) -> int:
+    """Returns an environment's next seed. After its share, that is a spare one, at ``distance`` from ``seed``."""
+    return successors.get(seed, seed + distance)
+
+
+def _by_seed(episodes: Sequence[Episode], seeds: range) -> dict[int, Episode | None]:
+    """Maps each of ``seeds`` to its episode, or to None if that has yet to be played.
+
+    Episodes with another seed or none fill the gaps in their order. They come from a vector environment, or stand in
+    for those of an instance that has failed to start.
+    """
+    known = {episode.seed: episode for episode in episodes if episode.seed is not None and episode.seed in seeds}
+    others = (episode for episode in episodes if episode is not known.get(episode.seed or 0))
+    return {seed: known.get(seed) or next(others, None) for seed in seeds}
 
 
 def _play_equal_shares(
     steps: Iterator[PolicyStep], pool: EnvironmentPool, episodes: int, limit: float, played: PlayedEpisodes
 ) -> None:
-    """Iterates ``steps``, and adds up to ``episodes`` episodes to ``played``.
+    """Iterates ``steps``, and adds up to ``episodes`` episodes to ``played``, ordered by environment.
 
     Each environment contributes an equal share, so that short episodes don't count more often. An
-    episode that reaches ``limit`` env_steps is added unfinished, and ends its environment's share.
+    episode that reaches ``limit`` env_steps is added unfinished, and ends its environment's share. So does a crash,
+    because the pool gives the replacement other seeds.
     """
     count = min(pool.num_envs, episodes)
     shares = {index: len(range(index, episodes, count)) for index in range(count)}
+    earlier = len(played.episodes)
     ended_steps = sum(episode.length for episode in played.episodes)
     for turn in steps:
         down = pool.down()
         for episode in turn.ended:
             if shares.get(episode.environment):
-                shares[episode.environment] -= 1
+                shares[episode.environment] = 0 if episode.crashed else shares[episode.environment] - 1
                 played.episodes.append(episode)
                 ended_steps += episode.length
             # An environment that has finished its share takes over an episode from one that is down. The episode hasn't
@@ -511,7 +539,8 @@ def _play_equal_shares(
         counting = [episode.length for episode in running if shares[episode.environment]]
         played.env_steps = ended_steps + sum(counting)
         if not counting or (endless and len(endless) + len(down) >= count):
-            return
+            break
+    played.episodes[earlier:] = sorted(played.episodes[earlier:], key=lambda episode: episode.environment)
 
 
 def has_declared_end(settings: EnvironmentConfig, pool: EnvironmentPool) -> bool:
@@ -522,7 +551,6 @@ def has_declared_end(settings: EnvironmentConfig, pool: EnvironmentPool) -> bool
 
 
 def _score(name: str, episodes: Sequence[Episode], distance: float, metric_filter: MetricFilter) -> Score:
-    episodes = sorted(episodes, key=lambda episode: episode.environment)
     returns = np.array([episode.return_ for episode in episodes])
     outcomes = tuple(
         {

@@ -44,8 +44,7 @@ def is_vector(settings: EnvironmentConfig) -> bool:
     if isinstance(named, str):
         registered = registration(settings.id)
         lacks_limit = settings.max_episode_steps and not registered.max_episode_steps
-        needs_seeds = settings.controller is not None  # Agent and controller must play the same episodes.
-        return not (registered.vector_entry_point is None or needs_single or lacks_limit or needs_seeds)
+        return not (registered.vector_entry_point is None or needs_single or lacks_limit or settings.needs_seeds)
     if not takes_num_envs(settings.id):
         return False
     if needs_single:

@@ -1,6 +1,6 @@
 """Tracks episode returns and lengths in the pool, so they survive the loss of an instance or its worker."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,7 +22,8 @@ class Episode(NamedTuple):
 class EpisodeTracker:
     """Sums the rewards and steps of each environment's running episode."""
 
-    def __init__(self, num_envs: int) -> None:
+    def __init__(self, num_envs: int, seed_after: Callable[[int], int]) -> None:
+        self._seed_after = seed_after
         self.positions = np.zeros((num_envs, 3), np.int64)  # see ``EnvironmentPool.positions``
         self._restarts, self._episodes, self.lengths = self.positions.T
         self._restarts[:] = -1
@@ -56,7 +57,7 @@ class EpisodeTracker:
     def next_seed(self, environment: int) -> int | None:
         """Returns the seed of the next episode, or None if the running episode has no seed."""
         seed = self._seeds[environment]
-        return None if seed is None else (seed + 1) % 2**31
+        return None if seed is None else self._seed_after(seed) % 2**31
 
     def end(self, environment: int, next_args: Mapping[str, Any]) -> Episode:
         """Ends the running episode and returns it. The next episode has the attribute overrides ``next_args``."""

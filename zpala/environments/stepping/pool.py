@@ -70,6 +70,7 @@ class PoolOptions:
     frozen: bool = False  # whether the wrappers' running statistics are frozen
     # Seed every episode, so that it doesn't depend on the actions in earlier ones. Vector environments ignore this.
     reseeds: bool = False
+    seed_after: Callable[[int], int] = lambda seed: seed + 1  # It gives the seed of an environment's next episode.
     deterministic: bool = False  # Wait until all instances have started, and copy wrapper states after every step.
     strict: bool = False  # Raise an error at a crash instead of replacing the instance.
     is_preflight: bool = False  # see ``RunnerRequest``
@@ -154,7 +155,7 @@ class EnvironmentPool:
         count = self.num_envs // self._size
         self._retry_states = [RestartBackoff() for _ in range(count)]
         self._states = list(islice(cycle(options.states or [{}]), count))
-        self._episode_tracker = EpisodeTracker(self.num_envs)
+        self._episode_tracker = EpisodeTracker(self.num_envs, options.seed_after)
         self._limits = EnvCallTimeouts(settings) if options.kept is None else options.kept.limits
         self._monitor = CrashMonitor(settings, self.num_envs, options.strict, options.has_worked)
         self._monitor.has_started = options.format is not None
