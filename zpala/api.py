@@ -39,6 +39,7 @@ from zpala.runs.trained_models import load_trained
 from zpala.system.command_start import mark_command_start
 from zpala.system.paths import user_path
 from zpala.system.user_code.file_importer import forget_edited_files, stop_import
+from zpala.system.user_code.pickled_objects import holding_pickles
 
 AnyPath = str | os.PathLike[str]
 Code = str | Callable[..., Any]  # A name, or the function or class itself.
@@ -101,6 +102,7 @@ class TrainOptions(TypedDict, total=False):
     insecure: bool
 
 
+@holding_pickles()
 def evaluate(
     run: AnyPath | Sequence[AnyPath],
     *,
@@ -168,6 +170,7 @@ def evaluate(
     return evaluate_paths(_paths(run), request, out=_paths(out), unfinished=unfinished, fresh=fresh)
 
 
+@holding_pickles()
 def load_policy(
     run: AnyPath,
     *,
@@ -259,6 +262,7 @@ def plot(
     return file
 
 
+@holding_pickles()
 def plot_episode(
     run: AnyPath,
     out: AnyPath | None = None,
@@ -317,6 +321,7 @@ def plot_episode(
     return file
 
 
+@holding_pickles()
 def video(
     run: AnyPath,
     out: AnyPath | None = None,
@@ -524,6 +529,7 @@ class TrainingFailed(Error):
         return type(self), (self.run.path, self.exit_code)
 
 
+@holding_pickles()
 def train(
     run_file: AnyPath | None = None,
     *,

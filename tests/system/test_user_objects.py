@@ -1,9 +1,11 @@
 """Names of functions and classes: those of files and installed modules, and those that are stored by value."""
 
 import functools
+import gc
 import importlib
 import sys
 import threading
+import weakref
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -17,7 +19,14 @@ from zpala.errors import ConfigError
 from zpala.system.user_code import pickled_objects
 from zpala.system.user_code.file_importer import file_label
 from zpala.system.user_code.imports import load
-from zpala.system.user_code.pickled_objects import add_pickles, names_of, pickle_of
+from zpala.system.user_code.pickled_objects import (
+    add_pickles,
+    held_pickles,
+    holding_pickles,
+    known_pickles,
+    names_of,
+    pickle_of,
+)
 from zpala.system.user_code.references import CodeReference, comparable_name
 
 NOTEBOOK = """
@@ -179,3 +188,43 @@ def play():
 @pytest.mark.slow
 def test_a_stored_object_sends_its_functions_and_classes_to_a_process_of_its_own():
     assert load(name_of(notebook(ENGINE)["play"]))()
+
+
+SAVEGAME = """
+import dataclasses, pickle
+@dataclasses.dataclass
+class Position:
+    class Floor:
+        pass
+    cell: int
+def save_and_load():
+    position, floor, function = pickle.loads(pickle.dumps((Position(3), Position.Floor(), save_and_load)))
+    return position == Position(3) and isinstance(floor, Position.Floor) and function is save_and_load
+"""
+
+
+@pytest.mark.parametrize("is_in_script", [False, True])
+def test_a_script_pickles_its_own_classes_in_a_node_and_in_its_own_process(
+    is_in_script: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    main = ModuleType("__main__")
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    script = notebook(SAVEGAME)
+    if is_in_script:
+        vars(main).update(script)
+    before = dict(vars(main))
+    with holding_pickles():
+        assert load(name_of(script["save_and_load"]))()
+    assert vars(main) == before
+
+
+def test_a_pickle_and_its_objects_are_freed_with_their_last_holder() -> None:
+    with holding_pickles():
+        name = name_of(notebook(f"{NOTEBOOK}LEVEL = 'freed'")["Game"])
+        game = weakref.ref(load(name))
+        handle = held_pickles()
+    assert load(name) is game()
+    del handle
+    gc.collect()
+    assert name not in known_pickles()
+    assert game() is None

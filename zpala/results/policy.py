@@ -18,6 +18,7 @@ from zpala.environments.wrapping.wrappers import inner_rewards
 from zpala.errors import ConfigError, UnsupportedEnvironment
 from zpala.results.rollouts import action_sampler, compare_with_training, isolated, load_agent
 from zpala.runs.trained_models import TrainedModel
+from zpala.system.user_code.pickled_objects import held_pickles
 
 
 class Policy:
@@ -61,6 +62,7 @@ class Policy:
 
     def __init__(self, agent: TrainedModel, *, stochastic: bool | None = None, seed: int = 0) -> None:
         config, parameters, wrapper_states, manifest = agent
+        self._pickles = held_pickles()  # ``make_env`` may need the user's pickled objects.
         self._wrapper_states = wrapper_states
         self._settings = config.environment
         self._recorders: list[Any] = []  # They keep the raw observations, one for each environment from ``make_env``.

@@ -12,6 +12,8 @@ pickle. So a name identifies exactly one pickle.
 The objects of one call of ``names_of`` share one pickle, so that they still share their classes and global
 variables when another process loads them. A pickle begins with a line of JSON, the ``PickleHeader``,
 which can be read without running any code.
+
+A pickle may hold much data, so a program keeps it only for the call of zpala that needs it; see ``holding_pickles``.
 """
 
 from __future__ import annotations
@@ -29,11 +31,13 @@ import re
 import sys
 import threading
 import traceback
+import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import cloudpickle
@@ -52,10 +56,16 @@ if TYPE_CHECKING:
 _PYTHON = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
 _CLASS_ID = re.compile("[0-9a-f]{32}")  # cloudpickle's random id of a class
 
-_pickles: dict[str, bytes] = {}  # maps the name of each stored object to its pickle
+_MAIN = ("__main__", "__mp_main__")
+
+# Maps the name of each stored object to its pickle, for as long as anything holds that.
+_pickles: weakref.WeakValueDictionary[str, _Pickle] = weakref.WeakValueDictionary()
+_held: ContextVar[set[_Pickle]] = ContextVar("held")  # the pickles of the open block of ``holding_pickles``
+_held_for_good: set[_Pickle] = set()  # the pickles that were added outside such a block, as in a node
+_pickles_lock = ForkSafeLock()
 _lock = threading.Lock()  # held while cloudpickle's settings are changed
-# Maps the ``id`` of each function and class that was unpickled by value to its pickle, and its index in the memo.
-_origins: dict[int, tuple[bytes, int]] = {}
+# Maps the ``id`` of each function and class that was unpickled by value to its pickle.
+_origins: weakref.WeakValueDictionary[int, _Pickle] = weakref.WeakValueDictionary()
 _registry_lock = ForkSafeLock()
 _replaced_registrations: list[dict[str, EnvSpec]] = []  # one entry for each open block of ``registrations_of``
 
@@ -70,6 +80,30 @@ class PickleHeader:
     folders: list[str]  # the user's folders on ``sys.path``, in which these modules are searched
 
 
+@dataclasses.dataclass(eq=False)
+class _Pickle:
+    """A pickle of user objects, and its content once it is loaded."""
+
+    data: bytes
+    objects: dict[str, Any] = dataclasses.field(default_factory=dict)  # by name
+    registrations: dict[str, EnvSpec] = dataclasses.field(default_factory=dict)  # by id
+    embedded: dict[int, Any] = dataclasses.field(
+        default_factory=dict
+    )  # its functions and classes, by index in the memo
+
+
+@contextmanager
+def holding_pickles() -> Iterator[None]:
+    """Keeps the pickles that this thread adds in the block only until its end. It also works as a decorator."""
+    with _held.set(set()):
+        yield
+
+
+def held_pickles() -> object:
+    """Returns a handle that keeps the pickles of the open block of ``holding_pickles`` beyond its end."""
+    return _held.get(None)
+
+
 def names_of(values: Mapping[str, Any]) -> dict[str, str]:
     """Returns, for each setting in ``values``, the name by which other processes load its value.
 
@@ -80,9 +114,8 @@ def names_of(values: Mapping[str, Any]) -> dict[str, str]:
     stored = {setting: value for setting, value in values.items() if setting not in names}
     if stored:
         pickled = _pickle(stored)
-        for setting, name in zip(stored, _names_in(pickled), strict=True):
-            names[setting] = name
-            _pickles[name] = pickled
+        names |= dict(zip(stored, _names_in(pickled), strict=True))
+        add_pickles({names[setting]: pickled for setting in stored})
     return names
 
 
@@ -93,18 +126,25 @@ def pickle_of(name: str) -> bytes:
             f"{name} is an object that a Python program stored in its run directory. "
             "Use that run, or pass the object itself"
         )
-    return _pickles[name]
+    return _pickles[name].data
 
 
 def known_pickles() -> dict[str, bytes]:
     """Returns this process's pickles by object name, for ``add_pickles`` in a child process."""
-    return dict(_pickles)
+    with _pickles_lock:
+        return {name: stored.data for name, stored in _pickles.items()}
 
 
 def add_pickles(pickles: Mapping[str, bytes]) -> None:
     """Registers pickled user objects by name, without unpickling them. A known name keeps its earlier pickle."""
-    for name, pickled in pickles.items():
-        _pickles.setdefault(name, pickled)
+    with _pickles_lock:
+        for name, pickled in pickles.items():
+            stored = _pickles.get(name)
+            if stored is None:  # The objects of one pickle must be loaded together.
+                known = (other for other in _pickles.values() if other.data == pickled)
+                stored = _pickles[name] = next(known, None) or _Pickle(pickled)
+                _held.get(_held_for_good).add(stored)
+            _held.get(set()).add(stored)  # Another thread's block may end first.
 
 
 def header_of(name: str) -> PickleHeader:
@@ -134,10 +174,10 @@ def with_other_folders(name: str, folders: Mapping[str, str]) -> str:
     if folders.keys().isdisjoint(header.folders):
         return name
     header = dataclasses.replace(header, folders=[folders.get(folder, folder) for folder in header.folders])
-    pickled = _with_header(header, _pickles[name].partition(b"\n")[2])
+    pickled = _with_header(header, pickle_of(name).partition(b"\n")[2])
     names = _names_in(pickled)
     add_pickles(dict.fromkeys(names, pickled))
-    return names[_names_in(_pickles[name]).index(name)]
+    return names[_names_in(pickle_of(name)).index(name)]
 
 
 def stored_object(name: str) -> Any:
@@ -148,8 +188,7 @@ def stored_object(name: str) -> Any:
             f"{CodeReference.parse(name).label} was stored by {python}, and {_PYTHON} can't load it. "
             f"Use {python}, or pass the object itself"
         )
-    objects, _ = _unpickle(_pickles[name])
-    return objects[name]
+    return _loaded(_pickles[name]).objects[name]
 
 
 @contextmanager
@@ -161,7 +200,7 @@ def registrations_of(name: str) -> Iterator[None]:
     """
     import gymnasium
 
-    stored = _unpickle(_pickles[name])[1] if CodeReference.parse(name).is_stored else {}
+    stored = _loaded(_pickles[name]).registrations if CodeReference.parse(name).is_stored else {}
     with _registry_lock:
         _replaced_registrations.append({key: gymnasium.registry[key] for key in stored if key in gymnasium.registry})
         gymnasium.registry.update(stored)
@@ -213,7 +252,7 @@ def _scripts() -> set[str]:
         for frame, _ in traceback.walk_stack(None)
         if frame.f_code.co_name == "<module>"
     ]
-    return {"__main__", "__mp_main__", *running}
+    return {*_MAIN, *running}
 
 
 def _label(value: Any) -> str:
@@ -276,31 +315,55 @@ def _with_header(header: PickleHeader, body: bytes) -> bytes:
     return json.dumps(dataclasses.asdict(header)).encode() + b"\n" + body
 
 
-@functools.cache
-def _unpickle(pickled: bytes) -> tuple[dict[str, Any], dict[str, EnvSpec]]:
-    """Returns the user's objects by name and their ``EnvSpec``s by id. Registers the ids that Gymnasium lacks."""
-    import gymnasium
-
-    (values, registrations), _ = _load(pickled)
-    for env_id, registration in registrations.items():
-        gymnasium.registry.setdefault(env_id, registration)
-    return dict(zip(_names_in(pickled), values, strict=True)), registrations
-
-
-@functools.cache
-def _load(pickled: bytes) -> tuple[Any, dict[int, Any]]:
-    """Returns the content of a pickle, and the unpickler's memo, which has every object in it by an index.
+def _loaded(stored: _Pickle) -> _Pickle:
+    """Unpickles ``stored`` unless that is done, and registers the ids that Gymnasium lacks.
 
     ``multiprocessing`` sends a function or class by its name, which those of a script lack in other processes.
     From now on it sends their origin instead, so the user's code can use them in processes of its own.
     """
-    unpickler = pickle.Unpickler(io.BytesIO(pickled.partition(b"\n")[2]))  # noqa: S301
-    with searched_first(*_header(pickled).folders):
-        content = unpickler.load()
-    memo: dict[int, Any] = unpickler.memo.copy()
-    _origins.update({id(value): (pickled, index) for index, value in memo.items() if _is_embedded(value)})
-    ForkingPickler.reducer_override = _reduce_to_origin  # type: ignore[method-assign, assignment]
-    return content, memo
+    import gymnasium
+
+    if stored.objects:
+        return stored
+    unpickler = pickle.Unpickler(io.BytesIO(stored.data.partition(b"\n")[2]))  # noqa: S301
+    with searched_first(*_header(stored.data).folders):
+        values, registrations = unpickler.load()
+    with _pickles_lock:
+        if stored.objects:  # Another thread was faster.
+            return stored
+        stored.registrations = registrations
+        for env_id, registration in registrations.items():
+            gymnasium.registry.setdefault(env_id, registration)
+        stored.embedded = {index: value for index, value in unpickler.memo.copy().items() if _is_embedded(value)}
+        _origins.update(dict.fromkeys(map(id, stored.embedded.values()), stored))
+        ForkingPickler.reducer_override = _reduce_to_origin  # type: ignore[method-assign, assignment]
+        _publish(stored)
+        stored.objects = dict(zip(_names_in(stored.data), values, strict=True))
+    return stored
+
+
+def _publish(stored: _Pickle) -> None:
+    """Puts a script's functions and classes into the main module, where ``pickle`` looks them up by their names.
+
+    If a name is taken, as in the script's own process, they go into a namespace there, and their names get its prefix.
+    """
+    main = sys.modules["__main__"]
+    of_script = [value for value in stored.embedded.values() if value.__module__ in _MAIN]
+    named = {value.__qualname__: value for value in of_script if value.__qualname__.isidentifier()}
+    if any(hasattr(main, name) for name in named):
+        prefix = f"_zpala_{id(stored):x}"
+        for value in of_script:
+            if value.__qualname__ in named or isinstance(value, type):
+                value.__qualname__ = f"{prefix}.{value.__qualname__}"
+        named = {prefix: SimpleNamespace(**named)}
+    vars(main).update(named)
+    weakref.finalize(stored, _withdraw, vars(main), named)
+
+
+def _withdraw(variables: dict[str, Any], published: Mapping[str, Any]) -> None:
+    for name, value in published.items():
+        if variables.get(name) is value:
+            del variables[name]
 
 
 def _is_embedded(value: Any) -> bool:
@@ -314,13 +377,16 @@ def _is_embedded(value: Any) -> bool:
 
 
 def _reduce_to_origin(_pickler: ForkingPickler, value: Any) -> Any:
-    origin = _origins.get(id(value))
-    return NotImplemented if origin is None else (_from_origin, origin)
+    stored = _origins.get(id(value))
+    if stored is None:
+        return NotImplemented
+    return _from_origin, (stored.data, next(index for index, other in stored.embedded.items() if other is value))
 
 
 def _from_origin(pickled: bytes, index: int) -> Any:
-    _unpickle(pickled)  # It registers the environments.
-    return _load(pickled)[1][index]
+    names = _names_in(pickled)
+    add_pickles(dict.fromkeys(names, pickled))
+    return _loaded(_pickles[names[0]]).embedded[index]
 
 
 def _registrations(body: bytes) -> dict[str, EnvSpec]:
