@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from zpala.results.onnx_export import export
 from zpala.errors import ConfigError, RunDirectoryError
+from zpala.results.onnx_export import export
 from zpala.results.output_files import writing
 
 

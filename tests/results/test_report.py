@@ -1,18 +1,23 @@
 """``zpala eval`` and ``zpala plot`` for studies and several runs: which runs count, and stored evaluations."""
 
 import json
+import random
 import re
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
+import gymnasium
 import pytest
 from typer.testing import CliRunner
 
 import zpala
 from tests.results.test_evaluate import HOSTS, LENGTHS, parameters_of, save
+from tests.system.stored_names import name_of
 from tests.waiting import LIMIT_S
 from zpala.cli.commands import app
 from zpala.config.precedence import load_config
@@ -29,12 +34,12 @@ from zpala.runs.study import StudyRecord, StudyRun, write_record
 SHORT = Request(EvaluationOptions(2))
 
 
-def saved(run, seed, env="CartPole-v1", finish_reason="budget", node="n0", **settings):
+def saved(run, seed, env="CartPole-v1", finish_reason="budget", node="n0", plan=None, **settings):
     """Writes an untrained run, whose training return is its seed."""
     settings = {name.replace("__", "."): value for name, value in settings.items()}
     small = {"network.hidden_sizes": [8], "environment.num_envs": 2, "environment.max_episode_steps": 12}
     config = load_config(None, {"environment.id": env, "run.seed": seed, **small, **settings})
-    save(run, node, config, parameters_of(config, seed), finish_reason=finish_reason)
+    save(run, node, config, parameters_of(config, seed), finish_reason=finish_reason, plan=plan or {})
     rows = [{"time_s": steps, "env_steps": steps, "charts/cluster_return": seed} for steps in (1, 9)]
     (run / "nodes" / node / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     return run
@@ -102,6 +107,116 @@ def test_runs_of_a_variant_with_other_settings_are_not_pooled(tmp_path, played):
     assert (first.startswith("idea, total_env_steps"), second) == (True, "idea, total_env_steps 77")
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "label", "change"),
+    [
+        ({}, {"node__num_envs": 64}, "num_envs 64", "node.num_envs from none to 64"),
+        ({}, {"run__target_return": 9.0}, "target_return 9.0", "run.target_return from none to 9.0"),
+        (
+            {},
+            {"environment__args__sutton_barto_reward": True},
+            "sutton_barto_reward true",
+            "environment.args.sutton_barto_reward from not given to true",
+        ),
+        (
+            {"plan": {"device": "cuda", "overlap": True}},
+            {"plan": {"device": "cpu", "overlap": False}},
+            "planned device cpu",
+            "planned device from cuda to cpu; planned overlap from true to false",
+        ),
+    ],
+)
+def test_runs_that_differ_are_variants_and_a_note_has_each_change(tmp_path, played, first, second, label, change):
+    runs = [saved(tmp_path / "a", 1, **first), saved(tmp_path / "b", 2, **second)]
+    assert f"{label} changes {change}" in evaluate_paths(runs, SHORT).notes
+    assert f"{label} changes {change}" in plot_runs(runs, out=None).splitlines()
+
+
+def test_a_run_of_an_earlier_version_without_a_plan_is_a_seed_of_a_new_one(tmp_path, played):
+    runs = [saved(tmp_path / "a", 1), saved(tmp_path / "b", 2, plan={"device": "cpu"})]
+    assert list(evaluate_paths(runs, SHORT).returns) == ["1 node"]
+
+
+class Tag(zpala.Callback):
+    def __init__(self, trial):
+        self.trial = trial
+
+
+def test_columns_are_named_after_settings_instead_of_pickled_objects(tmp_path, played):
+    runs = [
+        saved(tmp_path / str(trial), 1, algorithm__gamma=gamma, run__callbacks=[name_of(Tag(trial))])
+        for trial, gamma in enumerate((0.5, 0.9, 0.9))
+    ]
+    result = evaluate_paths(runs[:2], SHORT)
+    assert list(result.returns) == ["gamma 0.5", "gamma 0.9"]
+    assert "run.callbacks from [Tag #1] to [Tag #2]" in result.table()
+    assert list(evaluate_paths(runs[1:], SHORT).returns) == ["callbacks [Tag #1]", "callbacks [Tag #2]"]
+
+
+def limited(steps):
+    return gymnasium.make("CartPole-v1", max_episode_steps=steps)
+
+
+def test_two_environments_with_one_label_are_two_games(tmp_path, played):
+    files = [tmp_path / folder / "short_plant.py" for folder in ("a", "b", "copy")]
+    for file, steps in zip(files, (3, 5, 3), strict=True):
+        file.parent.mkdir()
+        file.write_text(f"import gymnasium as g\ndef make():\n    return g.make('CartPole-v1', {steps})\n")
+    for label, envs in {
+        "limited": [name_of(partial(limited, steps)) for steps in (3, 5, 3)],
+        "short_plant.py:make": [f"{file}:make" for file in files],
+    }.items():
+        runs = [saved(tmp_path / label[:5] / str(seed), seed, env) for seed, env in enumerate(envs)]
+        assert evaluate_paths(runs, SHORT).returns == {"1 node": {f"{label} #1": [3, 3], f"{label} #2": [5]}}
+        assert f"{label} #2 is the environment of 1" in plot_runs(runs, out=None)
+
+
+def test_an_earlier_checkpoint_never_passes_for_the_final_model(tmp_path, played):
+    run = study(tmp_path) / "baseline/CartPole-v1/seed-2"
+    final = load_checkpoint(run / "nodes/n0")
+    earlier = replace(final, state={**final.state, "finish_reason": "running"})
+    folder = CheckpointFolder(run / "nodes/n0/checkpoints", "n0")
+    path = folder.write(earlier)
+    (folder.write(final, final=True) / "model.safetensors").write_bytes(b"cut short")
+    result = evaluate_paths([tmp_path], SHORT)
+    assert [score.node for score in result.scores] == ["seed 1"]
+    assert "seed-2: its final model is damaged" in result.table()
+    assert "*: includes a run that has not finished" in evaluate_paths([tmp_path], SHORT, unfinished=True).notes
+    assert "the newest checkpoint is damaged" in evaluate_paths([run], SHORT).table()
+    assert (
+        f"counted, though not the final model: {path}" in evaluate_paths([run.with_name("seed-1"), path], SHORT).notes
+    )
+
+
+def priced(prices):
+    file = Path(prices) / "price" if Path(prices).is_dir() else Path(prices)
+    return gymnasium.wrappers.TransformReward(limited(2), lambda reward: float(file.read_text()))
+
+
+@pytest.mark.parametrize("name", ["data", "data/price"])
+def test_a_changed_file_that_an_argument_names_plays_again(tmp_path, played, name):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/price").write_text("1")
+    saved(tmp_path / "study/seed-1", 1, f"{__name__}:priced", environment__args__prices=str(tmp_path / name))
+    assert evaluate_paths([tmp_path / "study"], SHORT).scores[-1].mean == 2
+    assert evaluate_paths([tmp_path / "study"], SHORT).stored == ("seed-1",)
+    (tmp_path / "data/price").write_text("20")
+    assert evaluate_paths([tmp_path / "study"], SHORT).scores[-1].mean == 40
+
+
+@pytest.mark.slow
+def test_evaluations_in_threads_leave_the_global_generators_to_the_caller(tmp_path):
+    run = saved(tmp_path, 1, "tests.results.test_evaluate:GlobalDice")
+    alone = evaluate_paths([run], SHORT)
+    random.seed(1)
+    own = random.Random(1)
+    with ThreadPoolExecutor(2) as pool:
+        results = [pool.submit(evaluate_paths, [run], SHORT) for _ in range(2)]
+        while wait(results, timeout=0.001).not_done:
+            assert random.random() == own.random()
+    assert [result.result() for result in results] == [alone, alone]
+
+
 def test_only_a_change_of_code_sets_runs_apart(tmp_path, played):
     source = tmp_path / "commented_plant.py"
     text = "import gymnasium\ndef make():\n    return gymnasium.make('CartPole-v1')\n"
@@ -156,7 +271,9 @@ def test_an_evaluation_is_stored_until_its_model_or_options_change(tmp_path, pla
     first = evaluate_paths([folder], SHORT)
     folder = folder.rename(tmp_path / "moved")
     assert not plays()
-    assert evaluate_paths([folder], SHORT) == first
+    again = evaluate_paths([folder], SHORT)
+    assert again == first
+    assert ["stored evaluations were used for 2" in result.table() for result in (first, again)] == [False, True]
     assert len(plays(fresh=True)) == 2
     for options in ({"episodes": 3}, {"seed": 1}, {"stochastic": True}, {"num_envs": 1}):
         assert len(plays(Request(replace(SHORT.options, **options)))) == 2
@@ -171,7 +288,7 @@ def test_an_evaluation_is_stored_until_its_model_or_options_change(tmp_path, pla
     assert plays() == ["seed-1"]
 
 
-def test_an_edited_environment_plays_again(tmp_path, played):
+def test_an_edited_environment_plays_again_and_every_table_says_so(tmp_path, played):
     source = tmp_path / "edited_plant.py"
     text = "import gymnasium as g\ndef make():\n    return g.wrappers.TransformReward(g.make('CartPole-v1'), {})\n"
     source.write_text(text.format("abs"))
@@ -179,6 +296,11 @@ def test_an_edited_environment_plays_again(tmp_path, played):
     assert zpala.evaluate(tmp_path / "study", episodes=1).scores[-1].mean > 0
     source.write_text(text.format("lambda reward: -reward"))
     assert zpala.evaluate(tmp_path / "study", episodes=1).scores[-1].mean < 0
+    stored = zpala.evaluate(tmp_path / "study", episodes=1, out=tmp_path / "table.tex")
+    assert stored.stored
+    assert "played with the edited edited_plant.py, not with the code of training: seed-1" in stored.notes
+    assert "dagger" in (tmp_path / "table.tex").read_text()
+    assert "the edited edited_plant.py" in zpala.evaluate(tmp_path / "study/seed-1", episodes=1).table()
 
 
 def test_a_folder_that_cannot_be_written_still_gets_its_report(tmp_path, played):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from zpala.runs.metrics_log import format_return, MetricsLog, read_rows
+from zpala.runs.metrics_log import MetricsLog, format_return, read_rows
 
 ROW: dict[str, float | int | str] = {
     "node": "n0",

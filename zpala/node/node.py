@@ -34,7 +34,7 @@ from zpala.node.reporting.episode_length_check import EpisodeLengthCheck
 from zpala.node.reporting.evaluation import Evaluator, describe_best
 from zpala.node.reporting.metrics import BenchmarkTotals, MetricsAggregator
 from zpala.node.reporting.metrics_writer import MetricsWriter
-from zpala.node.setup.build import build_collector, build_updates, config_fingerprint
+from zpala.node.setup.build import build_collector, build_updates, config_fingerprint, overlaps
 from zpala.node.setup.experience_log import (
     import_earlier_runs,
     new_log_id,
@@ -528,7 +528,10 @@ class Node:
     def _capture(self, reason: EndReason | None, complete: bool = True) -> CheckpointContent:
         facts = {"finish_reason": reason or "running", "drained": self._connection.drained or ""}
         facts["verdict"] = self._connection.view.verdict.state.value
-        return content_of(self._state, self._progress, self._manifest, complete=complete, **facts)
+        device = self._setup.device.type
+        overlap = overlaps(self._config, has_gpu=device == "cuda")
+        plan = {"num_envs": self._config.environment.num_envs, "overlap": overlap, "device": device}
+        return content_of(self._state, self._progress, self._manifest, complete=complete, plan=plan, **facts)
 
     def _capture_for_evaluation(self) -> CheckpointContent:
         """Copies the model without its optimiser, and warns if the user's code has been edited."""

@@ -23,9 +23,6 @@ from zpala.runs.manifest import Manifest
 ATARI_3 = {"battle_zone": 0.3706, "name_this_game": 0.5133, "phoenix": 0.1015}
 ATARI_5 = {"battle_zone": 0.3820, "double_dunk": 0.0679, "name_this_game": 0.3108, "phoenix": 0.1241, "qbert": 0.0805}
 SUBSETS = {"Atari-3": ATARI_3, "Atari-5": ATARI_5}
-# These settings may differ between repetitions of an experiment.
-_REPETITION_SETTINGS = ("run.seed", "run.target", "run.target_return")
-_CHECKSUM_DIGITS = 8  # A source file's checksum may become a part of a label.
 
 
 def game_name(settings: EnvironmentConfig) -> str:
@@ -57,21 +54,6 @@ def recorded_environment(manifest: Manifest) -> EnvironmentConfig:
         wrappers=tuple(settings.get("environment.wrappers") or ()),
         max_episode_steps=settings.get("environment.max_episode_steps"),
     )
-
-
-def experiment_of(manifest: Manifest) -> dict[str, object]:
-    """Returns the settings that all repetitions of an experiment share, so without the seed and the stop targets.
-
-    For Atari, the protocol (such as sticky actions) replaces the game's id, arguments and spaces, so that all games
-    share one experiment.
-    """
-    settings = {name: value for name, value in manifest.learning().items() if name not in _REPETITION_SETTINGS}
-    settings |= {name: file.code_checksum()[:_CHECKSUM_DIGITS] for name, file in manifest.sources.items()}
-    protocol = protocol_of(recorded_environment(manifest))
-    if not protocol:
-        return settings
-    shared = {name: value for name, value in settings.items() if name not in (*manifest.spaces, "environment.args")}
-    return shared | {"environment.id": protocol}
 
 
 def human_normalized(game: str, score: float) -> float | None:

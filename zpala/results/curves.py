@@ -14,19 +14,23 @@ import numpy as np
 from zpala.errors import ConfigError, RunDirectoryError, list_names
 from zpala.gossip.hosts import parse_hosts
 from zpala.gossip.phases import LEARNING, Phase
-from zpala.results.atari_scores import experiment_of, game_name, protocol_of, recorded_environment
+from zpala.results.atari_scores import game_name, protocol_of, recorded_environment
 from zpala.results.estimates import Vector, standard_error
-from zpala.results.metrics_index import CLUSTER_TIME, POINTS_MAX, MetricsIndex, number_of, thinned
-from zpala.results.output_files import text_cell, text_of
-from zpala.results.run_selection import (
+from zpala.results.experiments import (
     NODES,
     Experiment,
-    SelectedRun,
     differences_between_games,
-    select_runs,
+    experiment_of,
+    game_labels,
+    origins_of,
+    plan_of,
     variant_labels,
 )
+from zpala.results.metrics_index import CLUSTER_TIME, POINTS_MAX, MetricsIndex, number_of, thinned
+from zpala.results.output_files import text_cell, text_of
+from zpala.results.run_selection import SelectedRun, select_runs
 from zpala.runs.absent_nodes import has_seen_end, run_ids
+from zpala.runs.checkpoints import newest_state
 from zpala.runs.directory import node_directories, read_facts
 from zpala.runs.manifest import Manifest, newest_manifest, read_revisions
 from zpala.runs.metrics_log import CONTROLLER_METRICS, EVAL, EVAL_CRASHED, EVAL_ENV_STEPS
@@ -115,7 +119,7 @@ class RunCurves:
     name: str
     curves: tuple[Curve, ...]
     facts: tuple[str, ...] = ()  # the parts of the plot's title
-    settings: Mapping[str, Any] = field(default_factory=dict)  # the settings that identify the experiment
+    settings: Mapping[str, str] = field(default_factory=dict)  # the settings that identify the experiment
     hosts_text: str = ""  # empty unless hosts.txt lists nodes
     seed: int | None = None
     game: str = ""  # the result of ``game_name``, which non-Atari environments have, too
@@ -123,6 +127,12 @@ class RunCurves:
     directories: tuple[Path, ...] = ()  # the directories of the nodes whose files are at hand
     node_count: int = 0  # It includes the nodes whose files are on other machines.
     variant: str = ""  # the name of its variant in a study
+    origins: frozenset[str] = frozenset()  # see ``origins_of``
+
+    def experiment(self) -> Experiment:
+        plan = plan_of(filter(None, map(newest_state, self.directories)))
+        settings = {**self.settings, **plan, NODES: str(self.node_count)}
+        return Experiment(self.variant, self.game, self.protocol, settings, self.origins)
 
     def coverage(self) -> list[str]:
         """Returns sentences that say what the curves cover, unless they are those of all nodes."""
@@ -174,7 +184,7 @@ def read_runs(
     for source in selected:
         if source.path not in started:
             continue
-        if source.in_study:
+        if source.study:
             try:
                 parts.append(_read_run_of_study(source))
             except RunDirectoryError as error:
@@ -186,15 +196,13 @@ def read_runs(
     if not parts:
         raise RunDirectoryError(warnings[-1])
     runs = _merge_machines(parts)
-    experiments = [
-        Experiment(run.variant, run.game, run.protocol, {**run.settings, NODES: run.node_count})
-        for run in runs
-        if run.settings
-    ]
+    experiments = [run.experiment() for run in runs if run.settings]
+    games, numbered = game_labels(experiments, [run.name for run in runs if run.settings])
+    experiments = [experiment._replace(game=game) for experiment, game in zip(experiments, games, strict=True)]
     default_labels = variant_labels(experiments)
-    for warning in (*warnings, *differences_between_games(experiments, default_labels)):
+    for warning in (*warnings, *numbered, *differences_between_games(experiments, default_labels)):
         warn(warning)
-    runs = [replace(run, label=default_labels.pop(0)) if run.settings else run for run in runs]
+    runs = [replace(run, label=default_labels.pop(0), game=games.pop(0)) if run.settings else run for run in runs]
     runs = _set_repeated_seeds_apart(runs)
     if not labels:
         return _set_protocols_apart(runs)
@@ -210,9 +218,9 @@ def read_runs(
 def _read_run_of_study(source: SelectedRun) -> RunCurves:
     run = read_run(source.path)
     # Only the newest settings count, so that a seed that was added to an extended study repeats the earlier ones.
-    newest = newest_manifest(run.directories[0])
-    settings = _learning_settings([newest]) if newest else run.settings
-    return replace(run, label=source.name, name=source.name, variant=source.variant, settings=settings)
+    if newest := newest_manifest(run.directories[0]):
+        run = replace(run, settings=experiment_of(newest), origins=origins_of(newest, source.study))
+    return replace(run, label=source.name, name=source.name, variant=source.variant)
 
 
 def read_run(run: Path, whole_path: bool = False, index_of: Callable[[Path], MetricsIndex] = MetricsIndex) -> RunCurves:
@@ -248,6 +256,7 @@ def read_run(run: Path, whole_path: bool = False, index_of: Callable[[Path], Met
         protocol=" and ".join(dict.fromkeys(map(protocol_of, environments))),
         directories=tuple(nodes),
         node_count=max(_trained_nodes(curves), read_facts(run).nodes) or listed_nodes or len(curves),
+        origins=origins_of(manifests[-1]),
     )
 
 
@@ -259,11 +268,11 @@ def _trained_nodes(curves: Sequence[Curve]) -> int:
     return int(max((node_curve.newest("cluster_nodes") or 0 for node_curve in curves), default=0))
 
 
-def _learning_settings(manifests: Sequence[Manifest]) -> dict[str, Any]:
+def _learning_settings(manifests: Sequence[Manifest]) -> dict[str, str]:
     """Returns a run's settings as strings. Values that differ between nodes or resumes are joined with "and"."""
     revisions = [experiment_of(manifest) for manifest in manifests]
     names = dict.fromkeys(name for revision in revisions for name in revision)
-    return {name: " and ".join(dict.fromkeys(str(revision.get(name)) for revision in revisions)) for name in names}
+    return {name: " and ".join(dict.fromkeys(revision.get(name, "none") for revision in revisions)) for name in names}
 
 
 def _title_parts(settings: Mapping[str, Any]) -> tuple[str, ...]:

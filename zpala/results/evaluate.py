@@ -141,6 +141,7 @@ class Evaluation:
             those of training if they differ. It is "" for other environments.
         max_distance: The largest relative distance of a node's parameters from the mean of all nodes.
         nodes: The names of the nodes whose parameters are in the average. It is empty in a ``Report``.
+        edited: The names of your files whose code has changed since training. Their current code has played.
 
     Example:
         ```python
@@ -159,6 +160,7 @@ class Evaluation:
     protocol: str = ""
     max_distance: float = 0.0
     nodes: tuple[str, ...] = ()
+    edited: tuple[str, ...] = ()
 
     def json(self) -> str:
         """Returns all results as a JSON string, as ``zpala eval --json`` prints it."""
@@ -168,6 +170,7 @@ class Evaluation:
             "greedy": self.greedy,
             "max_distance": self.max_distance,
             "nodes": self.nodes,
+            "edited": self.edited,
             "scores": [asdict(score) for score in self.scores],
             "missing": self.missing,
             "warning": self.warning,
@@ -205,10 +208,16 @@ class Evaluation:
             lines.append(f"--json also shows {', '.join(hidden_metrics)}")
         if self.comparison is not None:
             lines.append(self.comparison.describe("the average" if self.scores[-1].node == MEAN else "the agent"))
+        if self.edited:
+            lines.append(f"warning: {describe_edits(self.edited)}")
         if self.warning:
             lines.append(f"warning: {self.warning}")
         lines.extend(f"missing: {reason}" for reason in self.missing)
         return "\n".join(lines)
+
+
+def describe_edits(names: Sequence[str]) -> str:
+    return f"played with the edited {' and '.join(names)}, not with the code of training"
 
 
 def _cells(score: Score, metrics: Sequence[str]) -> dict[str, str]:
@@ -236,6 +245,7 @@ class PlayedEpisodes:
     cut_off: int = 0
     warnings: set[str] = field(default_factory=set)  # warnings from the environment instances
     env_steps: int = 0  # the env_steps of ``episodes``, and of the running episodes that will count
+    edited: Sequence[str] = ()  # see ``Evaluation``
     limit: float = math.inf  # the env_steps after which an episode is cut off
 
 
@@ -348,7 +358,16 @@ def evaluate_runs(
     protocol = _describe_protocol(config.environment, manifest)
     nodes = tuple(saved.node for saved in checkpoints)
     return Evaluation(
-        config.environment.id, greedy, tuple(scores), tuple(missing), warning, comparison, protocol, max_distance, nodes
+        config.environment.id,
+        greedy,
+        tuple(scores),
+        tuple(missing),
+        warning,
+        comparison,
+        protocol,
+        max_distance,
+        nodes,
+        tuple(played.edited),
     )
 
 
@@ -458,7 +477,7 @@ def play(
             with playing_pool(settings, used, first_seeds, replace(pool_options, seed_after=seed_after)) as pool:
                 spec = pool.format.spec
                 if manifest is not None and not played.episodes:
-                    compare_with_training(config, spec, manifest)
+                    played.edited = compare_with_training(config, spec, manifest)
                 if has_declared_end(settings, pool):
                     limit = math.inf
                 played.limit = limit

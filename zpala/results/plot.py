@@ -26,6 +26,7 @@ from zpala.results.curves import (
     seeds_curve,
 )
 from zpala.results.estimates import Vector
+from zpala.results.experiments import describe_variants
 from zpala.results.figures import check_picture
 from zpala.results.output_files import points_file, writing
 from zpala.results.run_selection import name_runs, unfinished_state
@@ -90,6 +91,8 @@ def plot_runs(
             row = SummaryRow(summary, x)
             quantity = f"training return after {x[-1]:{_x_format(over)}} {AXES[over]}"
             lines += ["", ScoreTable(quantity, games, summary).text()]
+    known = [run for run in run_curves if run.settings]
+    lines += describe_variants([run.experiment() for run in known], [run.label for run in known])
     text = "\n".join([*lines, *notes, *evaluators])
     if out is None:
         return text

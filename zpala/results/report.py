@@ -3,6 +3,7 @@
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +16,12 @@ from zpala.results.atari_scores import human_normalized
 from zpala.results.controller_comparison import compare
 from zpala.results.curve_figure import SummaryRow, draw_curves, panels_of
 from zpala.results.curves import read_run
-from zpala.results.evaluate import CONTROLLER, Evaluation, Score
+from zpala.results.evaluate import CONTROLLER, Evaluation, Score, describe_edits
+from zpala.results.experiments import describe_variants
 from zpala.results.figures import FIGURE_FORMATS, check_picture
 from zpala.results.output_files import writing
-from zpala.results.parallel_evaluation import play_side_by_side, process_count
-from zpala.results.report_runs import ReportRun, by_run, load_runs
+from zpala.results.parallel_evaluation import Job, play_alone, play_side_by_side, process_count
+from zpala.results.report_runs import CHECKPOINT, NEWEST, ReportRun, by_run, load_runs
 from zpala.results.run_selection import name_runs, select_runs
 from zpala.results.score_summary import GameReturns, summarise
 from zpala.results.score_table import TABLE_FORMATS, Estimate, ScoreTable, last_estimate, mean_and_error
@@ -44,7 +46,9 @@ class Report:
         summary: The statistics across games, by variant and name: "median" and "interquartile mean" of the normalised
             scores, "Atari-3", "Atari-5", and "probability of improvement" over the baseline. Each has a ``value``, and
             a 95 % ``interval`` that is None with too few seeds. A statistic that the runs don't allow is absent.
-        notes: Lines that give the method, and name the runs that are left out or have not finished.
+        notes: Lines that give the method, say what each variant changes, and name the runs that are left out, have not
+            finished, or have played edited code.
+        stored: The names of the runs whose evaluations were stored by an earlier report, and have not played again.
 
     Example:
         ```python
@@ -58,6 +62,7 @@ class Report:
     returns: Mapping[str, Mapping[str, list[float]]]
     summary: Mapping[str, Mapping[str, Estimate]]
     notes: tuple[str, ...]
+    stored: tuple[str, ...] = field(compare=False)
     _table: ScoreTable = field(repr=False, compare=False)
 
     @property
@@ -68,10 +73,13 @@ class Report:
     def table(self) -> str:
         """Returns a text table with a row for each game and a column for each variant, followed by the notes."""
         (_, first), *others = self._entries()
+        text = self._table.text()
+        if self.stored:
+            text += f"\nstored evaluations were used for {len(self.stored)} run(s); --fresh plays them again"
         if others:
-            return self._table.text()
-        seeds = replace(first, missing=(), warning="", comparison=None, protocol="")  # The notes have these.
-        return f"{seeds.table()}\n\n{self._table.text()}"
+            return text
+        seeds = replace(first, missing=(), warning="", comparison=None, protocol="", edited=())  # The notes have these.
+        return f"{seeds.table()}\n\n{text}"
 
     def __repr__(self) -> str:
         """Returns the table, so that a notebook shows it."""
@@ -100,8 +108,8 @@ class Report:
             for variant, estimates in self.summary.items()
         }
         scale = self._table.summary.scale
-        document = {"games": games, "scale": scale, "summary": summary, "notes": self.notes, "scores": scores}
-        return json.dumps(document, indent=2)
+        document = {"games": games, "scale": scale, "summary": summary, "notes": self.notes, "stored": self.stored}
+        return json.dumps({**document, "scores": scores}, indent=2)
 
     def _entries(self) -> list[tuple[GameReturns, Evaluation]]:
         return [(entry, self.evaluations[entry.variant][entry.game]) for entry in self._table.games]
@@ -117,14 +125,17 @@ def evaluate_paths(
     for file in out:
         _check_output(file)
     selected, left_out = select_runs(paths, unfinished=unfinished)
-    if not out and not selected[0].in_study and len(by_run(selected)) == 1:
-        return request.evaluate([run.path for run in selected])
+    if not out and not selected[0].study and len(by_run(selected)) == 1:
+        return play_alone(Job(selected[0].name, partial(request.evaluate, [run.path for run in selected])))
     if request.options.all_nodes:
         raise ConfigError("--all-nodes compares the nodes of one run. Name only one run, without --out.")
     with progress("reading the runs"):
-        groups, warnings = load_runs(selected, request)
-    warnings = [*left_out, *warnings]
-    results = _play(groups, request, fresh=fresh)
+        groups, warnings = load_runs(selected, request, unfinished=unfinished)
+    results, stored = _play(groups, request, fresh=fresh)
+    edits = name_runs(
+        (name, describe_edits(result.edited)) for name, result in sorted(results.items()) if result.edited
+    )
+    warnings = [*_describe_request(groups, request), *left_out, *warnings, *edits]
     evaluations: dict[str, dict[str, Evaluation]] = {}
     games = []
     for (variant, game), runs in groups.items():
@@ -132,9 +143,17 @@ def evaluate_paths(
         evaluations.setdefault(variant, {})[game] = _pool_seeds(by_seed, game)
         means = np.array([[_agent_score(evaluation).mean for evaluation in by_seed.values()]])
         is_unfinished = any(run.state for run in runs)
-        games.append(GameReturns(variant, game, runs[0].experiment.protocol, means, list(by_seed), is_unfinished))
+        is_edited = any(result.edited for result in by_seed.values())
+        protocol = runs[0].experiment.protocol
+        games.append(GameReturns(variant, game, protocol, means, list(by_seed), is_unfinished, is_edited))
     summary = summarise(games, RESAMPLES)
-    remarks = [*_describe_conditions(evaluations), *warnings, *_describe_results(groups, results, evaluations)]
+    changes = describe_variants([runs[0].experiment for runs in groups.values()], [variant for variant, _ in groups])
+    remarks = [
+        *changes,
+        *_describe_conditions(evaluations),
+        *warnings,
+        *_describe_results(groups, results, evaluations),
+    ]
     episodes = request.options.episodes
     table = ScoreTable(
         f"evaluation return in {episodes} episode{'' if episodes == 1 else 's'}", games, summary, remarks
@@ -148,7 +167,7 @@ def evaluate_paths(
         variant: {name: last_estimate(bands[variant]) for name, bands in summary.bands.items() if variant in bands}
         for variant in evaluations
     }
-    return Report(evaluations, returns, estimates, tuple(table.notes()), table)
+    return Report(evaluations, returns, estimates, tuple(table.notes()), stored, table)
 
 
 def _check_output(file: Path) -> None:
@@ -161,8 +180,8 @@ def _check_output(file: Path) -> None:
         )
 
 
-def _play(groups: Groups, request: Request, *, fresh: bool) -> dict[str, Evaluation]:
-    """Returns each run's evaluation by the run's name, and plays those that are not stored."""
+def _play(groups: Groups, request: Request, *, fresh: bool) -> tuple[dict[str, Evaluation], tuple[str, ...]]:
+    """Returns each run's evaluation by the run's name, and the names of those that were stored. The others play."""
     results = {}
     side_by_side = []
     in_turn = []
@@ -174,9 +193,10 @@ def _play(groups: Groups, request: Request, *, fresh: bool) -> dict[str, Evaluat
                 results[run.name] = stored
             # The user's own simulators may need all cores, a licence, or the port that their instance's number gives.
             elif request.options.device == "cpu" and is_shipped(run.environment):
-                side_by_side.append(job)
+                side_by_side.append(Job(job.name, job.play))
             else:
-                in_turn.append(job)
+                in_turn.append(Job(job.name, job.play))
+    stored_names = tuple(results)
     if (processes := process_count(len(side_by_side))) > 1:
         with progress(f"evaluating {len(side_by_side)} runs, {processes} at once") as advance:
             for done, (index, evaluation) in enumerate(play_side_by_side(side_by_side, processes), start=1):
@@ -184,7 +204,7 @@ def _play(groups: Groups, request: Request, *, fresh: bool) -> dict[str, Evaluat
                 advance(f"{done} done")
     else:
         in_turn += side_by_side
-    return results | {job.name: job.play() for job in in_turn}
+    return results | {job.name: play_alone(job) for job in in_turn}, stored_names
 
 
 def _agent_score(evaluation: Evaluation) -> Score:
@@ -202,6 +222,7 @@ def _pool_seeds(by_seed: Mapping[int, Evaluation], game: str) -> Evaluation:
         scores=(*controllers, *agents, *([_score_of_seeds(agents, game)] if others else [])),
         max_distance=0.0,
         nodes=(),
+        edited=tuple(sorted({name for result in by_seed.values() for name in result.edited})),
         missing=tuple(reason for result in by_seed.values() for reason in result.missing),
         warning=" ".join(dict.fromkeys(result.warning for result in by_seed.values() if result.warning)),
         comparison=compare([score.outcomes for score in agents], controllers[0].outcomes) if controllers else None,
@@ -226,6 +247,17 @@ def _score_of_seeds(scores: Sequence[Score], game: str) -> Score:
         outcomes=(),
         human_normalized=human_normalized(game, float(means.mean())),
     )
+
+
+def _describe_request(groups: Groups, request: Request) -> list[str]:
+    """Returns a line with the user's choices by which all runs play otherwise than at the end of their training."""
+    choices = [f"{name} {value}" for name, value in request.overrides.items()]
+    checkpoint, *others = {run.experiment.settings[CHECKPOINT] for runs in groups.values() for run in runs}
+    if checkpoint != NEWEST and not others:  # Different checkpoints make different variants.
+        choices.append(f"the checkpoint {checkpoint}")
+    if request.node:
+        choices.append(f"the model of {request.node}")
+    return [f"played with {'; '.join(choices)}"] if choices else []
 
 
 def _describe_conditions(evaluations: Mapping[str, Mapping[str, Evaluation]]) -> list[str]:

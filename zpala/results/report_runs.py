@@ -1,25 +1,32 @@
 """Reads the runs of a report, and groups them by variant and game, before any of them plays."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from zpala.environments.settings import EnvironmentConfig
 from zpala.errors import ConfigError, Error, RunDirectoryError
-from zpala.results.atari_scores import experiment_of, game_name, protocol_of, recorded_environment
-from zpala.results.run_selection import (
+from zpala.gossip.messages import FINISH_REASONS
+from zpala.results.atari_scores import game_name, protocol_of, recorded_environment
+from zpala.results.experiments import (
     NODES,
     Experiment,
-    SelectedRun,
     differences_between_games,
-    name_runs,
-    unfinished_state,
+    experiment_of,
+    game_labels,
+    origins_of,
+    plan_of,
     variant_labels,
 )
+from zpala.results.run_selection import SelectedRun, name_runs, unfinished_state
 from zpala.results.stored_evaluations import Fingerprint, Request
-from zpala.runs.checkpoints import Checkpoint, refers_to_best
+from zpala.runs.checkpoints import BEST, Checkpoint, refers_to_best
 from zpala.runs.code_trust import settings_for_comparing
 from zpala.runs.trained_models import are_separate_runs, load_agents, manifest_of, node_count
+
+CHECKPOINT = "checkpoint"  # the name of the chosen checkpoint among an experiment's settings
+NEWEST = "newest"
+_DAMAGED = "its final model is damaged"
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,11 +37,12 @@ class ReportRun:
     paths: Sequence[Path]  # from one or more of its machines
     experiment: Experiment
     seed: int
-    state: str  # the ``unfinished_state``
+    state: str  # why its model is not the result of a finished run, or ""
     samples_actions: bool
     environment: EnvironmentConfig  # the settings with which it will play
     missing: Sequence[str]  # the reasons why nodes are left out
     fingerprint: Fingerprint
+    versions: Mapping[str, str]  # see ``Manifest``
 
     @property
     def directory(self) -> Path:
@@ -42,9 +50,12 @@ class ReportRun:
 
 
 def load_runs(
-    selected: Sequence[SelectedRun], request: Request
+    selected: Sequence[SelectedRun], request: Request, *, unfinished: bool
 ) -> tuple[dict[tuple[str, str], list[ReportRun]], list[str]]:
-    """Returns the runs by variant and game, in the order of their seeds, and warnings that name irregular runs."""
+    """Returns the runs by variant and game, in the order of their seeds, and warnings that name irregular runs.
+
+    A study's run whose final model is damaged counts only with ``unfinished``.
+    """
     runs = []
     errors: dict[str, Error] = {}
     for members in by_run(selected):
@@ -56,9 +67,16 @@ def load_runs(
                 raise
             errors[members[0].name] = error
             continue
-        runs.append(_describe_run(members[0], paths, checkpoints, missing, request))
+        run = _describe_run(members[0], paths, checkpoints, missing, request)
+        if run.state == _DAMAGED and members[0].study and not unfinished:
+            text = f"{run.directory}: {_DAMAGED}. Copy the run again, or count an earlier checkpoint with --unfinished."
+            errors[run.name] = RunDirectoryError(text)
+        else:
+            runs.append(run)
     if not runs:
         raise next(iter(errors.values()))
+    games, numbered = game_labels([run.experiment for run in runs], [run.name for run in runs])
+    runs = [replace(run, experiment=run.experiment._replace(game=game)) for run, game in zip(runs, games, strict=True)]
     experiments = [run.experiment for run in runs]
     labels = variant_labels(experiments)
     by_seed: dict[tuple[str, str], dict[int, ReportRun]] = {}
@@ -74,7 +92,21 @@ def load_runs(
         for seeds in groups.values():
             _check_sampling(seeds)
     unreadable = [f"{name} is left out: {error}" for name, error in errors.items()]
-    return groups, [*unreadable, *name_runs(remarks), *differences_between_games(experiments, labels)]
+    differences = [*differences_between_games(experiments, labels), *_differing_versions(runs)]
+    return groups, [*unreadable, *name_runs(remarks), *numbered, *differences]
+
+
+def _differing_versions(runs: Sequence[ReportRun]) -> list[str]:
+    """Returns a line for each package that the runs had in several versions. An upgrade makes no new variant."""
+    versions: dict[str, dict[str, None]] = {}
+    for run in runs:
+        for package, version in run.versions.items():
+            versions.setdefault(package, {})[version] = None
+    return [
+        f"the runs were trained with different versions of {package}: {', '.join(values)}"
+        for package, values in versions.items()
+        if len(values) > 1
+    ]
 
 
 def by_run(selected: Sequence[SelectedRun]) -> list[list[SelectedRun]]:
@@ -92,7 +124,7 @@ def by_run(selected: Sequence[SelectedRun]) -> list[list[SelectedRun]]:
 
 
 def _are_one_run(members: Sequence[SelectedRun]) -> bool:
-    if any(member.in_study for member in members):
+    if any(member.study for member in members):
         return False
     try:
         return not are_separate_runs([member.path for member in members])
@@ -113,19 +145,32 @@ def _describe_run(
     game = game_name(trained)
     if (played := game_name(config.environment)) != game:  # The reference scores of ``game`` don't apply then.
         game = f"{game} played as {played}"
-    settings = {**experiment_of(manifest), NODES: node_count(checkpoints)}
-    nodes = [node for path in paths for node in _directory(path).glob("nodes/*/")]
+    settings = experiment_of(manifest) | plan_of(saved.summary for saved in checkpoints)
+    settings[NODES] = str(node_count(checkpoints))
+    settings[CHECKPOINT] = request.checkpoint or (BEST if checkpoints[0].path.name == BEST else NEWEST)
     return ReportRun(
         name=selected.name,
         paths=paths,
-        experiment=Experiment(selected.variant, game, protocol_of(trained), settings),
+        experiment=Experiment(
+            selected.variant, game, protocol_of(trained), settings, origins_of(manifest, selected.study)
+        ),
         seed=manifest.settings["run.seed"],
-        state=unfinished_state(nodes) if nodes else "",  # The user may have named a single checkpoint.
+        state=_state_of(paths, checkpoints),
         samples_actions=manifest.samples_actions,
         environment=config.environment,
         missing=missing,
         fingerprint=Fingerprint.of(checkpoints, [config, controller] if controller else [config]),
+        versions=manifest.versions,
     )
+
+
+def _state_of(paths: Sequence[Path], checkpoints: Sequence[Checkpoint]) -> str:
+    is_final = any(saved.summary.finish_reason in FINISH_REASONS and not saved.is_fallback for saved in checkpoints)
+    if nodes := [node for path in paths for node in _directory(path).glob("nodes/*/")]:
+        has_fallback = any(saved.is_fallback for saved in checkpoints)
+        return unfinished_state(nodes) or (_DAMAGED if has_fallback and not is_final else "")
+    # The user has named a node or a checkpoint.
+    return "" if is_final or checkpoints[0].path.name == BEST else "not the final model"
 
 
 def _directory(path: Path) -> Path:

@@ -1,6 +1,7 @@
 """Loads a trained agent, and lets it play in environments."""
 
 import logging
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -115,8 +116,11 @@ def controller_turns(pool: EnvironmentPool) -> Iterator[PolicyStep]:
         ended = pool.step(actions)
 
 
-def compare_with_training(config: Config, spec: EnvironmentSpec, manifest: Manifest) -> None:
-    """Warns of differences from the training run's ``manifest``, and raises if the observations don't fit the model."""
+def compare_with_training(config: Config, spec: EnvironmentSpec, manifest: Manifest) -> list[str]:
+    """Warns of differences from the training run's ``manifest``, and raises if the observations don't fit the model.
+
+    It returns the names of the user's files whose code has been edited since.
+    """
     current_manifest = make_manifest(config, spec)
     check_observation_parts(manifest, current_manifest, "the model")
     warn_of_changes(manifest, current_manifest, "the model")
@@ -126,6 +130,13 @@ def compare_with_training(config: Config, spec: EnvironmentSpec, manifest: Manif
     ):
         text = "the model was trained on %s, whose actions press other buttons, so it acts wrongly: %s"
         _log.warning(text, trained_on, describe_buttons(buttons))
+    shared = manifest.sources.keys() & current_manifest.sources.keys()
+    edited = shared & manifest.code_differences(current_manifest).keys()
+    # Only training has found the files that the user's code imports late. The files of callbacks are never imported.
+    imported = {getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values())}
+    paths = imported.intersection(manifest.edited_files())
+    edited |= {name for name, file in manifest.sources.items() if name not in shared and file.path in paths}
+    return sorted(edited)
 
 
 def load_agent(config: Config, spec: EnvironmentSpec, parameters: Parameters, device: torch.device) -> Algorithm:

@@ -34,6 +34,7 @@ class GameReturns(NamedTuple):
     returns: Vector  # [points, runs]; a table shows the last point
     seeds: Sequence[int | None]
     is_unfinished: bool = False  # whether a run that has not finished is among them
+    is_edited: bool = False  # whether a run has played with other code than that of its training
 
     @property
     def title(self) -> str:

@@ -21,6 +21,8 @@ from zpala.system.tables_and_progress import render_table
 
 CSV_COLUMNS = ("variant", "game", "seed", "statistic", "value", "standard_error", "low", "high", "runs", "note")
 RELIABLE_RUNS = 10  # With fewer runs of each game, bootstrap intervals cover the true value less often than they claim.
+_UNFINISHED = "includes a run that has not finished"
+_EDITED = "includes a run whose code was edited after its training"
 _SCALES = {
     HUMAN: "0 % is random play, and 100 % a human tester",
     MIN_MAX: "0 is a game's lowest return in these runs, and 1 its highest",
@@ -32,7 +34,7 @@ _LATEX_ESCAPES = str.maketrans(
     | {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
     | {"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}"}
 )
-_LATEX_NUMBERS = str.maketrans({"-": "$-$", "±": r"$\pm$", "%": r"\%"})
+_LATEX_NUMBERS = str.maketrans({"-": "$-$", "±": r"$\pm$", "%": r"\%", "†": r"$^\dagger$"})
 
 Row = list[str]
 
@@ -89,7 +91,9 @@ class ScoreTable:
         if 1 < most_runs < RUNS_MIN:
             lines.append(f"no standard error: it needs {RUNS_MIN} seeds")
         if any(entry.is_unfinished for entry in self.games):
-            lines.append("*: includes a run that has not finished")
+            lines.append(f"*: {_UNFINISHED}")
+        if any(entry.is_edited for entry in self.games):
+            lines.append(f"†: {_EDITED}")
         games = {entry.game for entry in self.games}
         for name, weights in SUBSETS.items():
             if len(absent := weights.keys() - games) == 1:
@@ -137,7 +141,8 @@ class ScoreTable:
             for seed, value in zip(entry.seeds, entry.returns[-1].tolist(), strict=True):
                 records.append({**names, "seed": seed, "statistic": "return", "value": value})
             mean, error = mean_and_error(entry)
-            names["note"] = "includes a run that has not finished" if entry.is_unfinished else ""
+            flaws = {_UNFINISHED: entry.is_unfinished, _EDITED: entry.is_edited}
+            names["note"] = "; ".join(text for text, applies in flaws.items() if applies)
             counted = {**names, "runs": len(entry.seeds)}
             records.append({**counted, "statistic": "mean", "value": mean, "standard_error": error})
             if (score := human_normalized(entry.game, mean)) is not None:
@@ -197,7 +202,9 @@ class ScoreTable:
             text += f" ± {error:{form}}"
         if len(entry.seeds) < self._most_runs():
             text += f" (n={len(entry.seeds)})"
-        return f"{text}*" if entry.is_unfinished else text
+        if entry.is_unfinished:
+            text += "*"
+        return f"{text}†" if entry.is_edited else text
 
     def _statistic_cell(self, statistic: str, band: Band) -> str:
         value, interval = last_estimate(band)

@@ -1,13 +1,17 @@
 """Keeps the evaluations of a report in their runs, as RUN/evaluations/KEY.json.
 
 The key is a checksum of everything that decides the result: the models, the options, the settings that play, the
-current content of the user's source files, and the versions of zpala and of the packages that the run imports.
+current content of the user's source files, the state of the files that the settings name, and the versions of zpala and
+of the packages that the run imports.
 """
 
 import json
-from collections.abc import Mapping, Sequence
+import os
+import secrets
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import chain, islice
 from pathlib import Path
 
 import xxhash
@@ -19,9 +23,12 @@ from zpala.runs.checkpoints import Checkpoint, result_path
 from zpala.runs.directory import write_atomically
 from zpala.runs.manifest import digest, make_manifest
 from zpala.runs.trained_models import load_agents, manifest_of
+from zpala.system.user_code.references import CodeReference
 from zpala.system.user_code.source_discovery import checksum
 
 FOLDER = "evaluations"
+FILES_MAX = 10_000  # A folder with more entries is not searched, so its evaluations always play again.
+_ARGUMENTS = ("environment.id", "environment.args", "environment.wrappers", "environment.controller", "network.args")
 _EVALUATION = TypeAdapter(Evaluation)
 
 
@@ -35,10 +42,10 @@ class Request:
     overrides: Mapping[str, object] = field(default_factory=dict)
     trust: bool = False
 
-    def evaluate(self, paths: Sequence[Path], players: Players = "all") -> Evaluation:
+    def evaluate(self, paths: Sequence[Path], players: Players = "all", *, quietly: bool = False) -> Evaluation:
         return evaluate_runs(
             paths,
-            self.options,
+            replace(self.options, quiet=quietly or self.options.quiet),
             node=self.node,
             checkpoint=self.checkpoint,
             players=players,
@@ -60,8 +67,8 @@ class Fingerprint:
         """``configs`` has the settings with which the agent, and any controller, will play."""
         trained = manifest_of(*checkpoints)
         current = [make_manifest(config, None) for config in configs]
-        data_files = [Path(file.path) for file in trained.data.values()]
-        changed_at = [file.stat().st_mtime_ns for file in data_files if file.exists()]
+        texts = _strings([[manifest.settings[name] for name in _ARGUMENTS] for manifest in current])
+        changed_at = list(map(_file_states, [*(file.path for file in trained.data.values()), *texts]))
         # Only training has found the files that the user's code imports after it has extended ``sys.path``.
         paths = [file.path for manifest in (trained, *current) for file in manifest.sources.values()]
         settings = [[manifest.learning(), manifest.objects, manifest.versions] for manifest in current]
@@ -89,9 +96,7 @@ class EvaluationJob:
     def play(self, *, quietly: bool = False) -> Evaluation:
         """Evaluates the run, and stores the result if the run's directory can be written."""
         request = self.request
-        evaluation = replace(request, options=replace(request.options, quiet=quietly)).evaluate(
-            self.paths, self.players
-        )
+        evaluation = request.evaluate(self.paths, self.players, quietly=quietly)
         # If the run has trained on meanwhile, or the user has edited a file, the result may not belong to the key.
         checkpoints, _ = load_agents(self.paths, request.node, request.checkpoint)
         before = self.fingerprint
@@ -107,6 +112,33 @@ class EvaluationJob:
         # The paths of the files are left out, so that a moved study keeps its results.
         key = digest([choices, inputs.settings, inputs.models, sorted(set(inputs.sources.values()))])
         return result_path(self.paths[0], FOLDER) / f"{key[:32]}.json"
+
+
+def _strings(value: object) -> Iterator[str]:
+    """Yields the strings in a setting's value, also those among the arguments of a call such as ``Noise("a.csv")``."""
+    if isinstance(value, str):
+        yield value
+        with suppress(ValueError):
+            yield from _strings(CodeReference.parse(value).literals())
+    elif isinstance(value, Mapping | list | tuple):
+        for entry in value.values() if isinstance(value, Mapping) else value:
+            yield from _strings(entry)
+
+
+def _file_states(text: str) -> object:
+    """Returns the size and the time of change of the file that ``text`` may name, or of all files in that folder."""
+    path = os.path.expanduser(text)
+    if not os.path.exists(path):
+        return None
+    files = list(islice(chain([Path(path)], Path(path).rglob("*")), FILES_MAX))
+    if len(files) == FILES_MAX:
+        return secrets.token_hex()
+    states = []
+    for file in sorted(files):
+        with suppress(OSError):
+            status = file.stat()
+            states.append([file.name, status.st_size, status.st_mtime_ns])
+    return states
 
 
 def _models_checksum(checkpoints: Sequence[Checkpoint]) -> str:

@@ -41,7 +41,7 @@ import shutil
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -122,6 +122,7 @@ class CheckpointSummary(BaseModel, strict=True, frozen=True):
     task: str | None = None  # see ``Manifest.task``
     evaluation_task: str = ""  # see ``Manifest.evaluation_task``
     best_by: str = str(ScoreMetric(RETURN))
+    plan: dict[str, bool | int | str] = {}  # the node's num_envs, overlap and device, which earlier versions lack
     report: Report = Report()
     run: Run = Run()
 
@@ -149,6 +150,7 @@ class Checkpoint(CheckpointContent):
 
     path: Path = Path()
     summary: CheckpointSummary = field(default_factory=CheckpointSummary)  # the validated part of ``state``
+    is_fallback: bool = False  # whether it stands in for a newer checkpoint that is damaged
 
     @property
     def node(self) -> str:
@@ -459,7 +461,7 @@ def load_checkpoint(directory: Path, *, complete: bool = False) -> Checkpoint:
             continue
         for skipped in errors:
             _log.warning("%s; trying the previous checkpoint", skipped)
-        return checkpoint
+        return replace(checkpoint, is_fallback=bool(errors))
     if errors:
         raise errors[0]
     for path in archived_paths(directory / "checkpoints"):

@@ -97,10 +97,15 @@ def load_agents(
     checkpoints, outvoted = _leave_out(checkpoints, [_describe_verdict(saved) for saved in checkpoints])
     checkpoints, outdated = _select_current(checkpoints)
     checkpoints, distant = _leave_out(checkpoints, _describe_outliers(checkpoints))
-    missing += outvoted + outdated + distant
+    damaged = [
+        f"the newest checkpoint is damaged, so {saved.path} stands in, at {_cluster_env_steps(saved):,} env_steps."
+        for saved in checkpoints
+        if saved.is_fallback
+    ]
+    missing += outvoted + outdated + distant + damaged
     whole_runs = [run for run in runs if (run / "nodes").is_dir()]
     if whole_runs and all(map(facts_of, whole_runs)):  # With a rendezvous, membership is dynamic.
-        return checkpoints, outvoted + distant
+        return checkpoints, outvoted + distant + damaged
     if node is not None or checkpoint == BEST:
         return checkpoints, missing
     nodes = [directory for run in whole_runs for directory in node_directories(run)]

@@ -135,7 +135,7 @@ class CheckpointSaver:
 
 
 def content_of(
-    state: TrainingState, progress: ProgressCounters, manifest: Manifest, *, complete: bool, **facts: str
+    state: TrainingState, progress: ProgressCounters, manifest: Manifest, *, complete: bool, **facts: object
 ) -> CheckpointContent:
     """Copies the training state for a checkpoint. ``complete`` adds the optimiser's and the algorithm's own state.
 
