@@ -54,12 +54,11 @@ def long_pendulum() -> gymnasium.Env[object, object]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("num_envs", [1, 4])
-def test_a_run_with_too_many_simulators_says_so_and_that_its_return_is_old(
+def test_a_run_with_too_many_simulators_says_so_and_that_its_return_lags(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], num_envs: int
 ) -> None:
     settings = {"algorithm.num_steps": 100, "algorithm.epochs": 1, "environment.num_envs": num_envs}
     zpala.train(env=long_pendulum, algorithm="ppo", settings=settings, nodes=1, total_env_steps=1600, run_dir=tmp_path)
     output = "".join(capfd.readouterr())
     assert ("An episode has up to 300" in output and "together have at most 2" in output) == (num_envs == 4)
-    assert ("this return is old: each episode has lasted for 75 % of the run" in output) == (num_envs == 4)
-    assert ("this return is old" in output) == (num_envs == 4)
+    assert f"its episodes cover the last {75 if num_envs == 4 else 94} % of the run" in output

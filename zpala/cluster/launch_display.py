@@ -34,8 +34,9 @@ from zpala.node.reporting.evaluation import describe_best
 from zpala.node.reporting.metrics import FIRST_INTERVAL_S
 from zpala.node.reporting.next_commands import describe_next_commands, zpala_executable
 from zpala.node.setup.plan_messages import PLAN_PREFIX
+from zpala.results.final_evaluation import describe_final_agent
 from zpala.runs.checkpoints import checkpoint_paths
-from zpala.runs.directory import node_path
+from zpala.runs.directory import LaunchMethod, node_path, read_facts
 from zpala.runs.log_file import LogLine
 from zpala.runs.log_tailing import last_row
 from zpala.runs.metrics_log import EVAL, format_evaluation, format_return, numbers_of
@@ -53,7 +54,6 @@ TEXT_WIDTH = 65  # width of the text beside the progress bar and the sparkline
 OTHER_LINES = 6  # number of lines in the live view that are not rows of nodes
 MERGE_S = 1.0  # Equal messages of several nodes are merged if they arrive within this time.
 LATE_ROW_S = 5.0  # A row may arrive this much later than usual, or half an interval if that is longer.
-OLD_SPAN = 0.25  # If an episode lasts for this share of the run, its return says little about the final agent.
 BLOCKS = "▁▂▃▄▅▆▇█"
 
 
@@ -370,12 +370,14 @@ class RunProgressDisplay:
             best = describe_best(self._run, self._config.run, self._command)  # The fetched files are untrusted.
         if not best and (line := progress.describe_return()):
             self.tell(f"{line}  {self._sparkline()}")
-            if (span := progress.episode_span or 0.0) >= OLD_SPAN:
-                self.tell(
-                    f"this return is old: each episode has lasted for {100 * span:.0f} % of the run, so earlier "
-                    "models have played most of it. An evaluation gives the return of the final agent"
-                )
+            self.tell(*(self._evaluate(status, progress) or progress.describe_lag()).splitlines())
         self.tell(*best, f"run directory {self._run}", *self._next_steps(status, bool(best)), last_line)
+
+    def _evaluate(self, status: int, progress: Progress) -> str:
+        """Returns the final agent's result if this machine has trained it, and can evaluate it quickly."""
+        if status not in FINISHED_CODES or read_facts(self._run).launcher is not LaunchMethod.LOCAL:
+            return ""
+        return describe_final_agent(self._run, time.monotonic() - self._started, progress.episode_length or 0.0)
 
     def leave(self, last_line: str = "") -> None:
         """Tells the user that remote nodes keep training, and how to watch or stop them later."""

@@ -29,6 +29,7 @@ class DisplayState(StrEnum):
     UNKNOWN = "unknown"
 
 
+LAG_SHARE = 0.1  # If its episodes cover this share of the run, the training return says little about the final agent.
 _LIVE = (DisplayState.RUNNING, DisplayState.FINISHING)
 _ABSENT = (DisplayState.QUEUED, DisplayState.FAILED, DisplayState.UNREACHABLE)
 
@@ -52,6 +53,7 @@ class Progress(NamedTuple):
     training_return: float | None
     crashed_share: float | None
     episodes: float | None  # the number of episodes in the training return
+    episode_length: float | None  # their mean number of steps
     episode_span: float | None  # the share of the run for which an episode has lasted
     peers: str  # The worst-connected node averages with these, for example "3/7 peers".
     waiting_share: float | None  # the largest share of its time that a node has waited for its peers
@@ -79,6 +81,17 @@ class Progress(NamedTuple):
             return ""
         # Scripts read the number after the first word.
         return f"return {self.return_text} (training return of the last {self.episodes:.0f} episodes)"
+
+    def describe_lag(self) -> str:
+        """Returns a line that says that the training return is not the final agent's, or "" if it nearly is."""
+        window = (self.episodes or 0) * (self.episode_length or 0) / max(1, self.env_steps)
+        share = min(1.0, max(window, self.episode_span or 0.0))
+        if not self.episodes or share < LAG_SHARE:
+            return ""
+        return (
+            f"this return lags behind the agent: its episodes cover the last {100 * share:.0f} % of the run. "
+            "An evaluation gives the return of the final agent"
+        )
 
 
 def progress_of(nodes: Sequence[NodeMetrics], budget: int | None = None) -> Progress:
@@ -117,6 +130,7 @@ def progress_of(nodes: Sequence[NodeMetrics], budget: int | None = None) -> Prog
         training_return=total(mean_return, fmean, current),
         crashed_share=total(crashed_share, fmean, current),
         episodes=total(f"{OF_RUN[0]}_count", max, current) or total(f"{OF_NODE[0]}_count", max, current),
+        episode_length=total("charts/episodic_length", fmean, current),
         episode_span=total("charts/episodic_span", fmean, current),
         peers=_describe_peers([node.row for node in current if node.state in _LIVE]),
         waiting_share=total("gossip/staleness_wait_fraction", max, current),

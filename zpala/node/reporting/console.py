@@ -74,7 +74,8 @@ class Console:
 
     def result(self, node: str, evaluation: str, last_row: Row) -> None:
         """Prints the run's result: the best ``evaluation``, or the training return if there was no evaluation."""
-        if text := evaluation or progress_of([NodeMetrics(last_row)]).describe_return():
+        progress = progress_of([NodeMetrics(last_row)])
+        for text in filter(None, [evaluation] if evaluation else [progress.describe_return(), progress.describe_lag()]):
             self._print(f"[{node}] {text}")
 
     def best_elsewhere(self, node: str, text: str) -> None:
