@@ -131,7 +131,7 @@ class RunConfig(Section):
         10.0,
         gt=0,
         description="Seconds between two rows of metrics and progress lines. The interval is "
-        "shorter in the first half minute.",
+        "shorter in the first half minute, and a short run logs about 40 rows.",
     )
     wandb: str | None = Field(
         None, min_length=1, description="Weights & Biases project that gets the metrics; needs the extra wandb."
