@@ -167,7 +167,7 @@ def _setting_text(name: str, value: str) -> str:
 
 
 def _without_hashes(texts: Sequence[str], runs: Sequence[Experiment]) -> list[str]:
-    """Replaces the names of the pickled objects of ``runs`` by their labels, numbered if different objects share one."""
+    """Replaces the names of the pickled objects of ``runs`` by their labels, numbered if several share one."""
     objects: dict[str, dict[str, None]] = {}  # the names by label
     for run in runs:
         for match in _PICKLED.finditer(" ".join(run.settings.values())):

@@ -163,7 +163,8 @@ def format_number(row: Row, key: str, form: str = ",.0f") -> str:
 def format_return(value: object, crashed_share: object = None) -> str:
     """Formats an episode return, or gives "-" if ``value`` is not a number.
 
-    It has at least one decimal and three significant digits. If episodes have crashed, their share follows: ``-20.5 (3 % crashed)``.
+    It has at least one decimal and three significant digits.
+    If episodes have crashed, their share follows: ``-20.5 (3 % crashed)``.
     """
     if not isinstance(value, int | float) or not abs(value) < 1e308:  # It may be NaN, or too large for a float.
         return "-"
