@@ -28,6 +28,7 @@ from zpala.config.precedence import load_config
 from zpala.config.sections import Config
 from zpala.environments.name_resolution import registration
 from zpala.errors import ExitCode
+from zpala.system.user_code.pickled_objects import held_pickles
 
 MATCH = """
 import gymnasium
@@ -236,17 +237,17 @@ def test_a_number_of_nodes_is_never_ignored(nodes):
 
 
 def test_the_environment_of_a_preset_has_the_registration_of_the_program(tmp_path, monkeypatch):
-    configs = []
+    launches = []
 
     def record(config, **options):
-        configs.append(config)
+        launches.append((config, held_pickles()))
         return tmp_path, ExitCode.FINISHED
 
     monkeypatch.setattr("zpala.api.launch", record)
     with monkeypatch.context() as program:
         program.setattr(gymnasium.spec("CartPole-v1"), "max_episode_steps", 5)
         zpala.train(preset="cartpole", run_dir=tmp_path / "run")
-    assert registration(configs[0].environment.id).max_episode_steps == 5
+    assert registration(launches[0][0].environment.id).max_episode_steps == 5
 
 
 def test_an_unknown_option_is_named() -> None:

@@ -314,6 +314,7 @@ def evaluate_runs(
     limit = cut_off_steps(checkpoints)
     env_steps = 0
     cut_off = 0
+    edited: list[str] = []
     warnings: set[str] = set()
     bar = nullcontext(lambda text: None) if options.quiet else progress(f"evaluating {config.environment.label}")
     with bar as advance:
@@ -336,6 +337,7 @@ def evaluate_runs(
             scores.append(_score(agent.name, played.episodes, distance, metric_filter))
             env_steps += played.env_steps
             cut_off += played.cut_off
+            edited += played.edited
             warnings |= played.warnings
     trained = scores[1:] if has_controller else scores
     comparison = None
@@ -343,7 +345,7 @@ def evaluate_runs(
         comparison = compare([trained[-1].outcomes], scores[0].outcomes)
         if options.stochastic:  # ``zpala plot --episode`` repeats only greedy episodes.
             comparison = replace(comparison, worst_seed=None)
-    if trained and not options.stochastic and _has_arguments_of_training(checkpoints, overrides):
+    if trained and not (options.stochastic or edited) and _has_arguments_of_training(checkpoints, overrides):
         warnings.update(_describe_gap(checkpoints, trained[-1]))
     game = game_name(config.environment)
     scores = [replace(score, human_normalized=human_normalized(game, score.mean)) for score in scores]
@@ -367,7 +369,7 @@ def evaluate_runs(
         protocol,
         max_distance,
         nodes,
-        tuple(played.edited),
+        tuple(edited),
     )
 
 

@@ -48,7 +48,7 @@ def experiment_of(manifest: Manifest) -> dict[str, str]:
             name: value for name, value in settings.items() if name not in (*manifest.spaces, "environment.args")
         }
         settings[ENVIRONMENT] = protocol
-    texts = {}
+    texts: dict[str, str] = {}
     for name, value in settings.items():
         if name in TABLES and isinstance(value, Mapping):
             texts |= {f"{name}.{key}": _text(entry) for key, entry in value.items()}
