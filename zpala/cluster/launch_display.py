@@ -30,6 +30,7 @@ from zpala.config.budgets import describe_budget, doubled_budget
 from zpala.config.sections import Config
 from zpala.errors import FINISHED_CODES, ExitCode
 from zpala.gossip.messages import EndReason
+from zpala.gossip.phases import Phase
 from zpala.node.reporting.evaluation import describe_best
 from zpala.node.reporting.metrics import FIRST_INTERVAL_S
 from zpala.node.reporting.next_commands import describe_next_commands, zpala_executable
@@ -246,7 +247,8 @@ class RunProgressDisplay:
         trained_s = max(node.row.get("time_s", 0.0) for node in self.nodes.values())
         # A short run logs many rows per second, for its curve.
         is_too_soon = 0 < trained_s - self._printed_time_s < min(self._config.run.log_interval_s, FIRST_INTERVAL_S) / 2
-        if self._live is None and summary != self._last_printed and not is_too_soon:
+        is_last = progress.fraction == 1 or all(node.phase != Phase.RUNNING for node in self.nodes.values())
+        if self._live is None and summary != self._last_printed and (is_last or not is_too_soon):
             self._last_printed = summary
             self._printed_time_s = trained_s
             self.tell(self.line())
