@@ -14,7 +14,7 @@ from zpala.runs.metrics_log import format_return
 
 EPISODES = 10
 TRAINING_MIN_S = 30.0  # A shorter run would be delayed noticeably.
-TIME_SHARE = 0.05  # The evaluation may take this share of the training's time, but at most LIMIT_S.
+TIME_SHARE = 0.1  # The evaluation may take this share of the training's time, but at most LIMIT_S.
 LIMIT_S = 10.0
 
 _log = logging.getLogger(__name__)
