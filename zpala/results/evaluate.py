@@ -1,9 +1,9 @@
 """``zpala eval`` for one run: evaluates the average of the nodes' parameters, and on request the agent of every node.
 
 It also measures how far the nodes' parameters are from that average. It reads run directories and
-writes nothing. All agents get the same seeds, which differ from those of training. Each environment
-plays a fixed number of episodes. Otherwise short episodes, which end first, would count more often
-than long ones.
+writes nothing. Episode k has the same seed for every agent and any number of environments, and the seeds differ from
+those of training. Each environment plays a fixed share of them. Otherwise short episodes, which end first, would count
+more often than long ones.
 """
 
 import json
@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
@@ -34,7 +35,7 @@ from zpala.environments.name_resolution import AtariGame, resolve
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.stepping.episodes import Episode
 from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
-from zpala.environments.stepping.preflight import time_limit_of
+from zpala.environments.stepping.preflight import is_shipped, time_limit_of
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import ConfigError, list_names
 from zpala.results.atari_scores import game_name, human_normalized, protocol_of, recorded_environment
@@ -94,8 +95,8 @@ class Score:
         crashed_share: Share of the episodes that ended with a crash of the environment. They count
             with their return up to the crash.
         outcomes: One dictionary per episode, with "return", "crashed", "length" and the episode's metrics.
-            With a controller, it also has the "seed" of its reset, unless the environment is a vector environment.
-            Episodes are ordered by environment, so that the outcomes of two scores pair up by index.
+            It also has the "seed" of its reset, unless the environment is a vector environment.
+            Episodes are in the order of their seeds, so that the outcomes of two scores pair up by index.
         human_normalized: For the 57 usual Atari games in their default mode, the mean return on a scale from random
             play (0) to a professional human tester (1), with the scores of Wang et al. 2016 (arXiv 1511.06581).
             Otherwise it is None.
@@ -140,6 +141,7 @@ class Evaluation:
             those of training if they differ. It is "" for other environments.
         max_distance: The largest relative distance of a node's parameters from the mean of all nodes.
         nodes: The names of the nodes whose parameters are in the average. It is empty in a ``Report``.
+        edited: The names of your files whose code has changed since training. Their current code has played.
 
     Example:
         ```python
@@ -158,6 +160,7 @@ class Evaluation:
     protocol: str = ""
     max_distance: float = 0.0
     nodes: tuple[str, ...] = ()
+    edited: tuple[str, ...] = ()
 
     def json(self) -> str:
         """Returns all results as a JSON string, as ``zpala eval --json`` prints it."""
@@ -167,6 +170,7 @@ class Evaluation:
             "greedy": self.greedy,
             "max_distance": self.max_distance,
             "nodes": self.nodes,
+            "edited": self.edited,
             "scores": [asdict(score) for score in self.scores],
             "missing": self.missing,
             "warning": self.warning,
@@ -204,10 +208,16 @@ class Evaluation:
             lines.append(f"--json also shows {', '.join(hidden_metrics)}")
         if self.comparison is not None:
             lines.append(self.comparison.describe("the average" if self.scores[-1].node == MEAN else "the agent"))
+        if self.edited:
+            lines.append(f"warning: {describe_edits(self.edited)}")
         if self.warning:
             lines.append(f"warning: {self.warning}")
         lines.extend(f"missing: {reason}" for reason in self.missing)
         return "\n".join(lines)
+
+
+def describe_edits(names: Sequence[str]) -> str:
+    return f"played with the edited {' and '.join(names)}, not with the code of training"
 
 
 def _cells(score: Score, metrics: Sequence[str]) -> dict[str, str]:
@@ -220,7 +230,7 @@ def _cells(score: Score, metrics: Sequence[str]) -> dict[str, str]:
         "std": format_return(score.std),
         "min": format_return(score.minimum),
         "max": format_return(score.maximum),
-        "length": format_return(score.length),
+        "length": f"{score.length:.1f}",
         **human,
         **{name: format_number(score.metrics, name, ".4g") for name in metrics},
         "distance from average": "-" if score.node == CONTROLLER else f"{score.distance:.2e}",
@@ -235,6 +245,7 @@ class PlayedEpisodes:
     cut_off: int = 0
     warnings: set[str] = field(default_factory=set)  # warnings from the environment instances
     env_steps: int = 0  # the env_steps of ``episodes``, and of the running episodes that will count
+    edited: Sequence[str] = ()  # see ``Evaluation``
     limit: float = math.inf  # the env_steps after which an episode is cut off
 
 
@@ -303,6 +314,7 @@ def evaluate_runs(
     limit = cut_off_steps(checkpoints)
     env_steps = 0
     cut_off = 0
+    edited: list[str] = []
     warnings: set[str] = set()
     bar = nullcontext(lambda text: None) if options.quiet else progress(f"evaluating {config.environment.label}")
     with bar as advance:
@@ -325,6 +337,7 @@ def evaluate_runs(
             scores.append(_score(agent.name, played.episodes, distance, metric_filter))
             env_steps += played.env_steps
             cut_off += played.cut_off
+            edited += played.edited
             warnings |= played.warnings
     trained = scores[1:] if has_controller else scores
     comparison = None
@@ -332,7 +345,7 @@ def evaluate_runs(
         comparison = compare([trained[-1].outcomes], scores[0].outcomes)
         if options.stochastic:  # ``zpala plot --episode`` repeats only greedy episodes.
             comparison = replace(comparison, worst_seed=None)
-    if trained and not options.stochastic and _has_arguments_of_training(checkpoints, overrides):
+    if trained and not (options.stochastic or edited) and _has_arguments_of_training(checkpoints, overrides):
         warnings.update(_describe_gap(checkpoints, trained[-1]))
     game = game_name(config.environment)
     scores = [replace(score, human_normalized=human_normalized(game, score.mean)) for score in scores]
@@ -347,7 +360,16 @@ def evaluate_runs(
     protocol = _describe_protocol(config.environment, manifest)
     nodes = tuple(saved.node for saved in checkpoints)
     return Evaluation(
-        config.environment.id, greedy, tuple(scores), tuple(missing), warning, comparison, protocol, max_distance, nodes
+        config.environment.id,
+        greedy,
+        tuple(scores),
+        tuple(missing),
+        warning,
+        comparison,
+        protocol,
+        max_distance,
+        nodes,
+        tuple(edited),
     )
 
 
@@ -424,32 +446,40 @@ def play(
     If the environment has no time limit, an episode is cut off after ``limit`` env_steps.
     """
     settings = config.environment
+    if is_shipped(settings):  # The user's single environment may take other arguments than its vector environment.
+        settings = settings.with_seeded_episodes()
     played = PlayedEpisodes()
+    seeds = episode_seeds(options.seed, options.episodes)
     cores = available_cores()
     threads = min(torch.get_num_threads(), cores)
     pool_options = PoolOptions(
         threads=threads,
         states=agent.wrapper_states,
-        reseeds=settings.controller is not None,
+        reseeds=True,
         has_worked=lambda: options.has_worked or bool(played.episodes),
         check=lambda: options.watch(played),
     )
     fitting = settings.num_envs if is_vector(settings) else settings.fitting(cores)
     with temporary_instances(EVALUATION_MAX, evaluation=True) as temporary:
         instances = options.instances or temporary
-        # If episodes were cut off, new environment instances play the remaining episodes.
+        # After crashes and cut-off episodes, new environment instances play the remaining episodes.
         while missing := options.episodes - len(played.episodes):
             count = options.num_envs or fitting
             if not takes_num_envs(settings.id):  # The user's vector factory may support only one size.
                 count = min(count, missing, len(instances))
             first = instances[0]
             used = numbered_instances(first.index, count, first.directory.parent, evaluation=True)
-            *seeds, sampler_seed = environment_seeds(options.seed, len(played.episodes), count)
-            sampler = torch.Generator().manual_seed(sampler_seed) if options.stochastic else None
-            with playing_pool(settings, used, seeds, pool_options) as pool:
+            waiting = [seed for seed, episode in _by_seed(played.episodes, seeds).items() if episode is None]
+            # Only the first reset of a vector environment takes seeds, so each of its environments plays one episode.
+            wanted = min(missing, count) if is_vector(settings) else missing
+            first_seeds = [*waiting, *range(seeds.stop, seeds.stop + count)][:count]
+            seed_after = partial(_seed_after, dict(zip(waiting, waiting[count:], strict=False)), len(seeds) + count)
+            # The environments' global generators have the same seed, and must give other numbers.
+            sampler = torch.Generator().manual_seed(waiting[0] + 2**30) if options.stochastic else None
+            with playing_pool(settings, used, first_seeds, replace(pool_options, seed_after=seed_after)) as pool:
                 spec = pool.format.spec
                 if manifest is not None and not played.episodes:
-                    compare_with_training(config, spec, manifest)
+                    played.edited = compare_with_training(config, spec, manifest)
                 if has_declared_end(settings, pool):
                     limit = math.inf
                 played.limit = limit
@@ -461,36 +491,55 @@ def play(
                     else:
                         algorithm = load_agent(config, spec, agent.parameters, torch.device(options.device))
                         steps = turns(algorithm, pool, sampler)
-                    _play_equal_shares(steps, pool, missing, limit, played)
+                    _play_equal_shares(steps, pool, wanted, limit, played)
                 played.warnings |= pool.warnings
+    played.episodes = list(filter(None, _by_seed(played.episodes, seeds).values()))
     return played
 
 
-def environment_seeds(seed: int, episodes: int, count: int) -> list[int]:
-    """Derives seeds for ``count`` environments, and a last one for sampling actions.
+def episode_seeds(seed: int, episodes: int) -> range:
+    """Returns the seeds of an evaluation's episodes.
 
-    ``episodes`` is the number played so far, so that replacement environments get new seeds.
+    They are consecutive, because a vector environment adds each environment's index to the seed of its reset.
     """
-    *words, sampler_seed = np.random.SeedSequence([_SEED_SALT, seed, episodes]).generate_state(count + 1).tolist()
-    return [*(word & 0x7FFFFFFF for word in words), sampler_seed]
+    first = int(np.random.SeedSequence([_SEED_SALT, seed]).generate_state(1)[0]) % 2**30
+    return range(first, first + episodes)
+
+
+def _seed_after(successors: Mapping[int, int], distance: int, seed: int) -> int:
+    """Returns an environment's next seed. After its share, that is a spare one, at ``distance`` from ``seed``."""
+    return successors.get(seed, seed + distance)
+
+
+def _by_seed(episodes: Sequence[Episode], seeds: range) -> dict[int, Episode | None]:
+    """Maps each of ``seeds`` to its episode, or to None if that has yet to be played.
+
+    Episodes with another seed or none fill the gaps in their order. They come from a vector environment, or stand in
+    for those of an instance that has failed to start.
+    """
+    known = {episode.seed: episode for episode in episodes if episode.seed is not None and episode.seed in seeds}
+    others = (episode for episode in episodes if episode is not known.get(episode.seed or 0))
+    return {seed: known.get(seed) or next(others, None) for seed in seeds}
 
 
 def _play_equal_shares(
     steps: Iterator[PolicyStep], pool: EnvironmentPool, episodes: int, limit: float, played: PlayedEpisodes
 ) -> None:
-    """Iterates ``steps``, and adds up to ``episodes`` episodes to ``played``.
+    """Iterates ``steps``, and adds up to ``episodes`` episodes to ``played``, ordered by environment.
 
     Each environment contributes an equal share, so that short episodes don't count more often. An
-    episode that reaches ``limit`` env_steps is added unfinished, and ends its environment's share.
+    episode that reaches ``limit`` env_steps is added unfinished, and ends its environment's share. So does a crash,
+    because the pool gives the replacement other seeds.
     """
     count = min(pool.num_envs, episodes)
     shares = {index: len(range(index, episodes, count)) for index in range(count)}
+    earlier = len(played.episodes)
     ended_steps = sum(episode.length for episode in played.episodes)
     for turn in steps:
         down = pool.down()
         for episode in turn.ended:
             if shares.get(episode.environment):
-                shares[episode.environment] -= 1
+                shares[episode.environment] = 0 if episode.crashed else shares[episode.environment] - 1
                 played.episodes.append(episode)
                 ended_steps += episode.length
             # An environment that has finished its share takes over an episode from one that is down. The episode hasn't
@@ -511,7 +560,8 @@ def _play_equal_shares(
         counting = [episode.length for episode in running if shares[episode.environment]]
         played.env_steps = ended_steps + sum(counting)
         if not counting or (endless and len(endless) + len(down) >= count):
-            return
+            break
+    played.episodes[earlier:] = sorted(played.episodes[earlier:], key=lambda episode: episode.environment)
 
 
 def has_declared_end(settings: EnvironmentConfig, pool: EnvironmentPool) -> bool:
@@ -522,7 +572,6 @@ def has_declared_end(settings: EnvironmentConfig, pool: EnvironmentPool) -> bool
 
 
 def _score(name: str, episodes: Sequence[Episode], distance: float, metric_filter: MetricFilter) -> Score:
-    episodes = sorted(episodes, key=lambda episode: episode.environment)
     returns = np.array([episode.return_ for episode in episodes])
     outcomes = tuple(
         {

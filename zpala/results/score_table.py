@@ -15,11 +15,14 @@ from zpala.results.atari_scores import SUBSETS, human_normalized
 from zpala.results.estimates import CONFIDENCE, RUNS_MIN, TOTAL_RUNS_MIN, Band, standard_error
 from zpala.results.output_files import text_cell
 from zpala.results.score_summary import HUMAN, IMPROVEMENT, IQM, MEDIAN, MIN_MAX, GameReturns, Summary
+from zpala.runs.metrics_log import TINY, decimals_for
 from zpala.system.stdio import printable
 from zpala.system.tables_and_progress import render_table
 
 CSV_COLUMNS = ("variant", "game", "seed", "statistic", "value", "standard_error", "low", "high", "runs", "note")
 RELIABLE_RUNS = 10  # With fewer runs of each game, bootstrap intervals cover the true value less often than they claim.
+_UNFINISHED = "includes a run that has not finished"
+_EDITED = "includes a run whose code was edited after its training"
 _SCALES = {
     HUMAN: "0 % is random play, and 100 % a human tester",
     MIN_MAX: "0 is a game's lowest return in these runs, and 1 its highest",
@@ -31,7 +34,7 @@ _LATEX_ESCAPES = str.maketrans(
     | {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
     | {"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}"}
 )
-_LATEX_NUMBERS = str.maketrans({"-": "$-$", "±": r"$\pm$", "%": r"\%"})
+_LATEX_NUMBERS = str.maketrans({"-": "$-$", "±": r"$\pm$", "%": r"\%", "†": r"$^\dagger$"})
 
 Row = list[str]
 
@@ -88,7 +91,9 @@ class ScoreTable:
         if 1 < most_runs < RUNS_MIN:
             lines.append(f"no standard error: it needs {RUNS_MIN} seeds")
         if any(entry.is_unfinished for entry in self.games):
-            lines.append("*: includes a run that has not finished")
+            lines.append(f"*: {_UNFINISHED}")
+        if any(entry.is_edited for entry in self.games):
+            lines.append(f"†: {_EDITED}")
         games = {entry.game for entry in self.games}
         for name, weights in SUBSETS.items():
             if len(absent := weights.keys() - games) == 1:
@@ -136,7 +141,8 @@ class ScoreTable:
             for seed, value in zip(entry.seeds, entry.returns[-1].tolist(), strict=True):
                 records.append({**names, "seed": seed, "statistic": "return", "value": value})
             mean, error = mean_and_error(entry)
-            names["note"] = "includes a run that has not finished" if entry.is_unfinished else ""
+            flaws = {_UNFINISHED: entry.is_unfinished, _EDITED: entry.is_edited}
+            names["note"] = "; ".join(text for text, applies in flaws.items() if applies)
             counted = {**names, "runs": len(entry.seeds)}
             records.append({**counted, "statistic": "mean", "value": mean, "standard_error": error})
             if (score := human_normalized(entry.game, mean)) is not None:
@@ -169,8 +175,7 @@ class ScoreTable:
         games = []
         for game, entries in by_game.items():
             first = next(iter(entries.values()))
-            decimals = _decimals(max(abs(entry.returns[-1].mean()) for entry in entries.values()))
-            cells = {variant: self._game_cell(entry, decimals) for variant, entry in entries.items()}
+            cells = {variant: self._game_cell(entry) for variant, entry in entries.items()}
             games.append([first.title, *(cells.get(variant, "no run") for variant in variants)])
             if has_human_column:
                 score = human_normalized(game, float(first.returns[-1].mean()))
@@ -189,14 +194,17 @@ class ScoreTable:
             return f"P(better than {self.summary.baseline})"
         return {MEDIAN: "normalised median", IQM: "normalised IQM"}.get(statistic, statistic)
 
-    def _game_cell(self, entry: GameReturns, decimals: int) -> str:
+    def _game_cell(self, entry: GameReturns) -> str:
         mean, error = mean_and_error(entry)
-        text = f"{mean:z,.{decimals}f}"
+        form = ".2e" if 0 < abs(mean) < TINY else f"z,.{decimals_for(mean)}f"
+        text = format(mean, form)
         if error is not None:
-            text += f" ± {error:,.{decimals}f}"
+            text += f" ± {error:{form}}"
         if len(entry.seeds) < self._most_runs():
             text += f" (n={len(entry.seeds)})"
-        return f"{text}*" if entry.is_unfinished else text
+        if entry.is_unfinished:
+            text += "*"
+        return f"{text}†" if entry.is_edited else text
 
     def _statistic_cell(self, statistic: str, band: Band) -> str:
         value, interval = last_estimate(band)
@@ -211,11 +219,6 @@ TABLE_FORMATS: Mapping[str, Callable[[ScoreTable], str]] = {
     ".md": ScoreTable.markdown,
     ".tex": ScoreTable.latex,
 }
-
-
-def _decimals(size: float) -> int:
-    """Returns the number of decimals that gives ``size`` at least three significant digits."""
-    return max(0, 2 - math.floor(math.log10(size))) if size else 1
 
 
 def _one_line(text: str) -> str:

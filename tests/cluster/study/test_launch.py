@@ -35,7 +35,7 @@ def begin(shared, **facts):
 
 
 def test_a_study_leaves_its_gpu_only_on_request_and_notes_the_other_machine(monkeypatch, capfd):
-    monkeypatch.setattr("zpala.cluster.local_planner.working_gpus", lambda *_: 0)
+    monkeypatch.setattr("zpala.cluster.local_planner.working_gpus", lambda *_: [])
     begin(LARGE, uses_gpu=True, hardware=["elsewhere with 1 GPU(s)"])
     with pytest.raises(ConfigError, match="--device cpu"):
         dry_run(LARGE)
