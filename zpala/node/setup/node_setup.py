@@ -11,6 +11,7 @@ from pathlib import Path
 
 import torch
 
+from zpala.config.budgets import describe_budget
 from zpala.config.sections import Config
 from zpala.config.task_preset import preset_for, with_task_preset
 from zpala.environments.adapters.atari_arguments import describe_atari
@@ -197,8 +198,9 @@ class NodeSetup:
         where = f"line {host.source_line} of {self.peers.source}"
         if self.peers.rendezvous_client is not None:
             where = f"{platform.node()} ({', '.join(host.addresses)}), port {host.port}"
-        text = "%s: %s, %s, %s, %d thread(s), in %s"
-        _log.info(text, host.name, where, self.spec.id, self.device, self.plan.threads, self.run)
+        text = "%s: %s, %s, %s, %d thread(s), for %s, in %s"
+        budget = describe_budget(requested.run.budget)
+        _log.info(text, host.name, where, self.spec.id, self.device, self.plan.threads, budget, self.run)
         advice: list[str] = []
         if self._is_first_here and read_facts(self.run).launcher is not LaunchMethod.LOCAL:  # That launcher prints it.
             plan, *advice = self._describe_plan()
