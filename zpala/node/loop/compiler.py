@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import fcntl
 import logging
+import multiprocessing
 import os
 import shutil
 import subprocess
@@ -284,6 +285,8 @@ class _Job:
 
 def _build(connection: Connection, program: TracedGraph, library: Path) -> None:
     """Runs in the child process: compiles ``program`` into ``library``, or sends the parent the reason why it can't."""
+    # PyTorch creates a lock of tqdm. With any other start method, Python warns of its leak if this process is killed.
+    multiprocessing.set_start_method("fork", force=True)
     try:
         from zpala.rl.learning.aot_compilation import build_library
 
