@@ -73,7 +73,7 @@ def nodes_on_ray(config: Config, preflight: PreflightResult | None, cpus: int, g
 
 def _learning_on(machine: Machine, workload: Workload) -> Learning:
     with torch_threads(1):  # See ``preflight_here``.
-        algorithm = create_algorithm(workload.config, workload.spec, 0, torch.device("cpu"))
+        algorithm = create_algorithm(workload.config, workload.spec, 0, torch.device("cpu"), is_trial=True)
     return learning_of(workload.config, workload.spec, algorithm, machine)
 
 

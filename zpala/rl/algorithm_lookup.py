@@ -107,11 +107,11 @@ def runs_shipped_steps(name: str) -> bool:
 
 
 def network_for(
-    settings: AlgorithmSettings, spec: EnvironmentSpec, config: NetworkConfig, seed: int, *, channels_last: bool = False
+    settings: AlgorithmSettings, spec: EnvironmentSpec, config: NetworkConfig, seed: int, **options: bool
 ) -> Network:
     """Builds the network of the algorithm that ``settings`` name, with its ``extra_module``; see ``build_network``."""
     algorithm_class = find_algorithm(settings.name)
-    network = build_network(spec, config, algorithm_class.CAPABILITIES.heads, seed=seed, channels_last=channels_last)
+    network = build_network(spec, config, algorithm_class.CAPABILITIES.heads, seed=seed, **options)
     if issubclass(algorithm_class, PolicyGradient) and isinstance(network, ActorCritic):
         with torch.random.fork_rng(devices=[]):
             torch.default_generator.manual_seed(seed)

@@ -75,16 +75,18 @@ def create_algorithm(
     rank: int,
     device: torch.device,
     interrupted: Callable[[], bool] | None = None,
+    *,
+    is_trial: bool = False,
 ) -> Algorithm:
     """Builds a node's network, optimiser and algorithm on ``device``.
 
     The initial parameters are equal on every node. ``rank`` changes only the algorithm's seed. If ``interrupted`` is
     given, the algorithm may get a compiling executor, which the caller must close. That executor stops waiting for the
-    compiler once ``interrupted()`` is true.
+    compiler once ``interrupted()`` is true. For ``is_trial``, see ``build_network``.
     """
     settings = config.algorithm
     check_functions(settings)
-    network = _build_network(config, spec, device)
+    network = _build_network(config, spec, device, is_trial=is_trial)
     flat = FlatParameters(network, device)
     executor = create_executor(config, spec, flat, interrupted)
     replay = None
@@ -163,18 +165,20 @@ def check_parts(config: Config, spec: EnvironmentSpec) -> Network:
     device = torch.device("cpu")
     if config.algorithm.name in ALGORITHMS:
         check_functions(config.algorithm)
-        return _build_network(config, spec, device)
-    return create_algorithm(config, spec, 0, device).network
+        return _build_network(config, spec, device, is_trial=True)
+    return create_algorithm(config, spec, 0, device, is_trial=True).network
 
 
-def _build_network(config: Config, spec: EnvironmentSpec, device: torch.device) -> Network:
+def _build_network(config: Config, spec: EnvironmentSpec, device: torch.device, *, is_trial: bool) -> Network:
     """Builds the algorithm's network on the CPU, with the memory layout for ``device``."""
     algorithm_class = find_algorithm(config.algorithm.name)
     refuse_combinations(config.algorithm.label, algorithm_class, spec, config.network)
     try:
         with network_lock:
             channels_last = device.type == "cpu"  # This is faster on the CPU. The parameters keep their layout.
-            network = network_for(config.algorithm, spec, config.network, config.run.seed, channels_last=channels_last)
+            network = network_for(
+                config.algorithm, spec, config.network, config.run.seed, channels_last=channels_last, is_trial=is_trial
+            )
     except ValueError as error:
         raise ConfigError(f"network: {error}") from error
     refuse_unusable_network(config, spec, network)

@@ -505,11 +505,13 @@ def build_network(
     *,
     seed: int,
     channels_last: bool = False,
+    is_trial: bool = False,
 ) -> Network:
     """Builds the network for an environment on the CPU, and initialises it from ``seed``.
 
     With ``channels_last``, the activations of images have that memory layout. Parameters stay
-    contiguous, and results are equal up to rounding.
+    contiguous, and results are equal up to rounding. A network for a trial skips the slow
+    orthogonal initialisation.
 
     Raises:
         ValueError: The network does not fit the observations or the actions.
@@ -539,7 +541,8 @@ def build_network(
         if isinstance(layer, ImageScaling):
             layer.channels_last = channels_last and config.name in NETWORK_NAMES
             layer.is_skipped = isinstance(inputs.normalizer, BackgroundSubtraction) and layer is not inputs.normalizer
-    network.initialise(seed)
+    if not is_trial:
+        network.initialise(seed)
     if spec.controller is not None:
         network.get_parameter("policy.weight").detach().zero_()
     if isinstance(network, ActorCritic) and isinstance(spec.actions, Box):
