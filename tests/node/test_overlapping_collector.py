@@ -49,6 +49,7 @@ class Noise(gymnasium.Env):
 
     def step(self, action):
         assert self._mask[action]
+        assert torch.is_grad_enabled(), "a simulator may use autograd"
         self._steps += 1
         if self._steps == self._breaks_at:
             raise UnsupportedEnvironment("no way")
@@ -224,7 +225,6 @@ def test_an_update_on_a_gpu_needs_few_waits_and_few_operations_outside_of_graphs
     if has_peers:
         model.add(buffer.to(CUDA, non_blocking=True))
         model.copy_parameters(buffer)
-    assert cuda.eager.pop("ActingPolicy.act") == GROUPS  # the new parameters
-    cuda.eager["_Recording.copy_inputs"] -= ROWS * GROUPS  # the observations
+    assert cuda.eager.pop("ActingPolicy.act") == (1 + ROWS) * GROUPS  # the new parameters, and the observations
     del cuda.eager["Soap._improve_basis"]
     assert cuda.eager.total() <= 24, cuda.eager

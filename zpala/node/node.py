@@ -232,8 +232,7 @@ class Node:
         algorithm = setup.algorithm
         self._updates = build_updates(self._config, algorithm, self.report, self._directory.faults_path)
         self._collector = build_collector(self._config, self._updates, self._log, len(self._hosts))
-        with loading_libraries(algorithm.device) if setup.spec.atari else nullcontext():
-            observations = self._start_environments()
+        observations = self._start_environments()
         loaded = () if setup.initial is None else setup.initial.parameters
         if setup.earlier is None and not any(name.startswith(STATISTICS) for name in loaded):
             algorithm.network.inputs.start(observations.to(algorithm.device))
@@ -371,7 +370,8 @@ class Node:
         )
         instances = numbered_instances(BLOCK * rank, len(seeds), self._directory.instances_path)
         self._pool = self._simulators.pool = EnvironmentPool(settings, instances, seeds, options)
-        self._pool.start(self._callbacks.arguments)
+        with loading_libraries(setup.device) if setup.spec.atari else nullcontext():
+            self._pool.start(self._callbacks.arguments)
         restore_loggers()  # Many environments start in their first reset, and configure logging.
         return self._collector.attach(self._pool)
 

@@ -24,7 +24,7 @@ def loading_libraries(device: torch.device) -> Iterator[None]:
         lambda: torch.addmm(matrix[0], matrix, matrix),
         lambda: torch.linalg.qr(matrix),
     ]
-    with ThreadPoolExecutor(len(calls), "cuda library") as threads:
+    with ThreadPoolExecutor(len(calls), "cuda library", torch.cuda.set_device, (images.device,)) as threads:
         for call in calls:
             threads.submit(call)  # Any error will occur again where it matters.
         yield

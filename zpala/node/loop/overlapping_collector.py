@@ -93,19 +93,18 @@ class _Player:
     def play(self, stop: int, newest: Callable[[], _Published]) -> tuple[int, list[Episode]]:
         """Plays until ``stop`` steps are finished, in the actor's thread. Returns ``stop`` and the ended episodes."""
         episodes = []
-        with self._policy.in_use():
-            while self.played < stop:
-                number, t = divmod(self.played, len(self._rows[0]))
-                cells = self._rows[number % 2][t]
-                last = self._last
-                if t == 0:
-                    cells.observations.numpy()[...] = last.next_observation
-                parameters, cells.version[...] = newest()
-                for name, values in self._policy.act(parameters, cells.observations, cells.noise, last).items():
-                    cells.chosen[name][...] = values
-                episodes += self._pool.step_in_actor(self._group, cells.chosen[ACTIONS], cells.outputs)
-                self._last = cells.outputs
-                self.played += 1
+        while self.played < stop:
+            number, t = divmod(self.played, len(self._rows[0]))
+            cells = self._rows[number % 2][t]
+            last = self._last
+            if t == 0:
+                cells.observations.numpy()[...] = last.next_observation
+            parameters, cells.version[...] = newest()
+            for name, values in self._policy.act(parameters, cells.observations, cells.noise, last).items():
+                cells.chosen[name][...] = values
+            episodes += self._pool.step_in_actor(self._group, cells.chosen[ACTIONS], cells.outputs)
+            self._last = cells.outputs
+            self.played += 1
         return stop, episodes
 
 

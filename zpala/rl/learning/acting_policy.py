@@ -6,8 +6,8 @@ the host orders its stream against the learner's.
 """
 
 import copy
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -28,12 +28,12 @@ ACTIONS = "actions"
 class ActingPolicy:
     """Samples actions as ``algorithm`` does, for the ``columns`` of rollouts like ``example``.
 
-    The learner's thread creates it. Afterwards, one thread calls ``act`` within ``in_use``.
+    The learner's thread creates it. Afterwards, one thread calls ``act``.
     """
 
     def __init__(self, algorithm: PolicyGradient, example: Rollout, columns: slice) -> None:
         self._device = device = algorithm.device
-        self._network = copy.deepcopy(algorithm.network)
+        self._network, self._policy = copy.deepcopy((algorithm.network, algorithm.policy))
         self._parameters = FlatParameters(self._network, device).parameters
         self._loaded: Tensor | None = None
         self._executor = Executor(device)
@@ -59,11 +59,6 @@ class ActingPolicy:
         self._observations = example.observations[-1, columns].to(device, copy=True)
         self._record()
 
-    @contextmanager
-    def in_use(self) -> Iterator[None]:
-        with torch.inference_mode(), nullcontext() if self._stream is None else torch.cuda.stream(self._stream):
-            yield
-
     def act(
         self, parameters: Tensor, observations: Tensor, noise: NDArray[np.float32], last_step: EnvStepOutputs
     ) -> Mapping[str, NDArray[Any]]:
@@ -72,21 +67,28 @@ class ActingPolicy:
         ``parameters`` is a flat vector that the device has finished writing, and that never changes. ``noise`` comes
         from ``Distribution.noise``. An LSTM's state is reset where an episode has ended in the ``last_step``.
         """
-        if parameters is not self._loaded:
-            self._parameters.copy_(parameters)
-            self._loaded = parameters
         self._noise_array[...] = noise
         if self._state is not None:
             self._begins_array[...] = last_step.terminated | last_step.truncated | ~last_step.valid
-        self._observations.copy_(observations, non_blocking=True)
-        self._run()
+        with torch.inference_mode(), self._on_stream():
+            if parameters is not self._loaded:
+                self._parameters.copy_(parameters)
+                self._loaded = parameters
+            self._observations.copy_(observations, non_blocking=True)
+            self._run()
         return self._result_arrays
+
+    def _on_stream(self) -> AbstractContextManager[object]:
+        if self._stream is None:
+            return nullcontext()
+        torch.cuda.set_device(self._device)  # A new thread begins on GPU 0, and would create a context there.
+        return torch.cuda.stream(self._stream)
 
     def _record(self) -> None:
         """Records the graph now, because two threads can't record at once."""
         if self._stream is not None:
             self._stream.wait_stream(torch.cuda.current_stream(self._device))
-            with self.in_use():
+            with torch.inference_mode(), self._on_stream():
                 for _ in range(WARM_UP_RUNS + 1):
                     self._run()
 
@@ -103,7 +105,7 @@ class ActingPolicy:
             state = torch.where(begins.unsqueeze(-1), 0.0, self._state)
         noise = self._noise.to(self._device, non_blocking=True)
         step = ActInputs(self._observations, noise, begins, state)
-        actions, results = sample_actions(self._network, step, self._results)
+        actions, results = sample_actions(self._network, self._policy, step, self._results)
         results[ACTIONS] = actions
         if self._state is not None and state is not None:
             results[STATES_BEFORE] = state

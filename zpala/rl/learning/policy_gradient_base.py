@@ -20,6 +20,7 @@ from zpala.rl.learning.executor import Fixed
 from zpala.rl.learning.extra_loss import ExtraLoss, LossBatch
 from zpala.rl.learning.hyperparameters import AlgorithmSettings, Weight, value_at
 from zpala.rl.learning.returns import ReturnInputs, ValueInputs, batch_of, mean_weights
+from zpala.rl.models.distributions import Distribution
 from zpala.rl.models.networks import ActorCritic, ForwardPass
 from zpala.rl.models.residual_policy import ResidualGaussian
 from zpala.rl.rollout import PerStep, Rollout
@@ -194,7 +195,7 @@ class PolicyGradient(Algorithm):
 
         ``fixed`` is unused; the ``Executor`` passes it to every function.
         """
-        actions, results = sample_actions(self.network, inputs, self._stored_names)
+        actions, results = sample_actions(self.network, self.policy, inputs, self._stored_names)
         return actions, *(results[name] for name in self._stored_names)
 
     def _batch(self, rollout: Rollout) -> ReturnInputs:
@@ -269,7 +270,9 @@ class PolicyGradient(Algorithm):
             return self.network.unrolled_pass(observations, fixed[BEGINS], fixed[STATES_BEFORE])
 
 
-def sample_actions(network: ActorCritic, inputs: ActInputs, wanted: Container[str]) -> tuple[Tensor, dict[str, Tensor]]:
+def sample_actions(
+    network: ActorCritic, policy: Distribution, inputs: ActInputs, wanted: Container[str]
+) -> tuple[Tensor, dict[str, Tensor]]:
     """Returns sampled actions, and by name at least those of the policy's results that are ``wanted``."""
     results: dict[str, Tensor] = {}
     if inputs.begins is not None and inputs.state is not None:
@@ -278,7 +281,6 @@ def sample_actions(network: ActorCritic, inputs: ActInputs, wanted: Container[st
         outputs, results[VALUES] = network(inputs.observation)
     else:
         outputs = network.policies(inputs.observation)
-    policy = network.distribution
     draws = results[DRAWS] = policy.draw(outputs, inputs.noise)
     if LOG_PROBABILITIES in wanted:
         results[LOG_PROBABILITIES] = policy.evaluate(outputs, draws).log_probabilities
