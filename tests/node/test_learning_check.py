@@ -21,14 +21,15 @@ def train(
     *,
     budget: int = 1_000_000,
     start: int = 0,
+    every: int = 1000,
     actions: ActionSpace | None = None,
 ) -> None:
-    """Plays a run with an episode and an update in every 1,000 env_steps."""
+    """Plays a run with an episode and an update in ``every`` env_steps."""
     progress = ProgressCounters(Budget(budget))
     check = LearningCheck(progress)
     rollout = Rollout(replace(spec(), actions=actions or Discrete(4)), 1, 1)
     rollout.valid.fill_(True)
-    for env_steps in range(start, budget, 1000):
+    for env_steps in range(start, budget, every):
         progress.cluster_env_steps = env_steps
         check.see_return(returns(env_steps))
         check.see_update(rollout, {"entropy": entropy_share(env_steps) * math.log(4)})
@@ -41,6 +42,11 @@ def test_a_uniform_policy_is_named_once(budget: int, judged_at: int, caplog: pyt
     train(entropy_share=lambda env_steps: 0.1 if env_steps < 30_000 else 0.97, budget=budget)
     (message,) = caplog.messages
     assert f"after {judged_at:,} env_steps, the agent still acts almost at random: its entropy is 97 % of" in message
+
+
+def test_a_uniform_policy_is_named_even_if_the_env_steps_of_peers_come_in_jumps(caplog):
+    train(entropy_share=lambda env_steps: 1.0, budget=100_000, every=30_000)
+    assert "almost at random" in caplog.text
 
 
 @pytest.mark.parametrize("value", [0, -200])

@@ -55,7 +55,9 @@ class LearningCheck:
             self.returns_differ = True
 
     def see_update(self, rollout: Rollout, statistics: Mapping[str, float]) -> None:
-        is_in_window = 1 - ENTROPY_WINDOW <= self._progress.cluster_env_steps / max(1, self._judged_at) < 1
+        # The window ends with the judgement itself, because a fast peer's env_steps may skip all before it.
+        is_late = self._progress.cluster_env_steps >= (1 - ENTROPY_WINDOW) * self._judged_at
+        is_in_window = is_late and not self._has_judged
         if is_in_window and "entropy" in statistics and (uniform := uniform_entropy(rollout)):
             self._entropy += statistics["entropy"]
             self._uniform_entropy += uniform
