@@ -69,13 +69,13 @@ def admit_study(
 
     Without ``trust``, it raises RunDirectoryError if these could execute code that this user has not given here.
     """
+    for manifest in manifests:
+        if manifest.objects and (trust or _was_trained_here(manifest.settings, manifest)):
+            add_pickles(manifest.pickles())  # This unpickles nothing, and the check below reads their headers.
     for table in () if trust else tables:
         if not _is_trusted(_settings_checksum(table)):
             _without_code(table, {}, place)
         _refuse_unknown_files(table, {}, place)
-    for manifest in manifests:
-        if manifest.objects and (trust or _was_trained_here(manifest.settings, manifest)):
-            add_pickles(manifest.pickles())
 
 
 def _note(checksums: set[str]) -> None:
