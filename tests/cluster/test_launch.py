@@ -36,13 +36,12 @@ def _fake_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zpala.cluster.control_loop.SAME_SIGNAL_S", LIMIT_S)
 
 
-def configure(tmp_path: Path, **plan: int | str) -> Config:
+def configure(tmp_path: Path, settings=None, **plan: int | str) -> Config:
     (tmp_path / "plan.json").write_text(json.dumps(plan))
     if {"interrupt", "hangup", "patient"} & set(plan.values()):
         os.mkfifo(tmp_path / "ready")
-    return load_config(
-        None, {"run.directory": str(tmp_path / "run"), "run.total_env_steps": 2000, "run.target_return": 98}
-    )
+    run = {"run.directory": str(tmp_path / "run"), "run.total_env_steps": 2000, "run.target_return": 98}
+    return load_config(None, run | (settings or {}))
 
 
 def start(config: Config, *, resume: bool | None = None, verbose: bool = False) -> tuple[int, str]:
@@ -275,9 +274,8 @@ def test_a_run_that_another_launch_has_just_taken_is_left_to_it(
 @pytest.mark.slow
 def test_a_child_that_does_not_leave_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeouts, "CHECKPOINT_S", 0.25)
-    config = configure(tmp_path, n0="interrupt", n1="deaf")
-    environment = config.environment.model_copy(update={"timeout_s": 0.25})  # Closing a simulator may take this time.
-    status, text = start(config.model_copy(update={"environment": environment}))
+    settings = {"environment.timeout_s": 0.25}  # Closing a simulator may take this time.
+    status, text = start(configure(tmp_path, settings, n0="interrupt", n1="deaf"))
     assert status == ExitCode.INTERRUPTED
     assert "[n1] still running 0.5 s after the signal: killed" in text
     assert "exit status" not in text, "it blames something else"

@@ -199,7 +199,7 @@ def test_seeds_are_one_line(tmp_path: Path) -> None:
     (tmp_path / "latest").symlink_to(runs[-1])
     text = plot_runs([*runs, tmp_path / "latest"], out=tmp_path / "curves.png", over="env_steps_per_node")
     line = "gamma 0.1: training return of 3 runs after 7,000 env_steps per node: "
-    line += "mean -19.5, standard error 0.0"
+    line += "mean -19.5, standard error 0.00"
     assert {line, line.replace("0.1", "0.2")} <= set(text.splitlines())
     assert re.search(r"P\(better than gamma 0.1\) +0.50\n", text)
     assert [run.label for run in read_runs([tmp_path / "curves.csv"])] == ["gamma 0.1"] * 3 + ["gamma 0.2"] * 3
