@@ -72,7 +72,7 @@ def main():
         "ale_py.ALEVectorInterface": WaitingEmulators,
         "os.sched_getaffinity": lambda pid: set(range(CORES)),
         "zpala.node.setup.node_setup.share_of_cores": lambda nodes: CORES,
-        "zpala.diagnostics.bench.WARMUP_S": 12.0,  # Until they are recorded, the updates compute on the CPU.
+        "zpala.diagnostics.bench.WARMUP_S": 30.0,  # Until they are recorded, the updates compute on the CPU.
         "torch.set_num_threads": lambda count: None,
     }
     for name, stand_in in stand_ins.items():
