@@ -7,6 +7,7 @@ from statistics import fmean
 from tests.benchmarks import atari_games, pages, scaling
 from tests.benchmarks.race import report as race
 from tests.benchmarks.results import commits, select
+from tests.benchmarks.stand_ins import ENV_STEPS_PER_S
 from tests.pages.markdown import MANUAL, PAGES
 
 README = PAGES["README.md"]
@@ -26,6 +27,14 @@ def test_the_time_and_the_speeds_on_a_gpu() -> None:
     assert row.endswith(f"| {pong['commit']} |")
     assert f"{pong['sps'] / emulators['sps']:.2f} of its emulators' rate" in RESULTS
     assert all(f" {run['sps']:,} " in RESULTS for run in runs)
+
+
+def test_the_speeds_with_stand_ins():
+    runs = pages.data("stand-ins")
+    for run in runs:
+        alike = select(runs, cpu=run["cpu"], acts=run["acts"], games=run["games"])
+        sps, cpu_us = (fmean(other[name] for other in alike) for name in ("sps", "cpu_us"))
+        assert f"| {sps / ENV_STEPS_PER_S:.2f}, {cpu_us:.0f} µs |" in MANUAL["results/runtime.md"]
 
 
 def test_the_lead_in_the_race() -> None:
