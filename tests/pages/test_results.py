@@ -37,6 +37,12 @@ def test_the_speeds_with_stand_ins():
         assert f"| {sps / ENV_STEPS_PER_S:.2f}, {cpu_us:.0f} µs |" in MANUAL["results/runtime.md"]
 
 
+def test_the_returns_of_other_networks():
+    for run in pages.data("networks"):
+        returns = f"{fmean(run['sampled']):.1f} ± {race.standard_error(run['sampled']):.1f}"
+        assert f"| `{run['options']}` | {run['budget']:,} | {returns} |" in MANUAL["results/runtime.md"]
+
+
 def test_the_lead_in_the_race() -> None:
     results = pages.data("race")
     for game in race.games_of(results):
