@@ -153,7 +153,7 @@ def test_a_stopped_cluster_continues_in_another_order_with_other_settings_and_a_
 
 def test_zpala_stop_ends_all_nodes_with_checkpoints_and_the_same_commands_continue(processes: Processes) -> None:
     hosts = processes.hosts(2)
-    # With workers, each of the four processes would start a fork server, which imports PyTorch.
+    # With workers, each of the four processes would start a fork server.
     command = ("node", "--peers", hosts, *SMALL, *PACED, "--workers", 0, "--total-env-steps", 10**8)
     nodes = [processes(*command) for _ in range(2)]
     for node in nodes:

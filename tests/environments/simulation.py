@@ -24,7 +24,7 @@ from zpala.environments.stepping.actor_threads import ActiveEnvCall, ActorRuntim
 from zpala.environments.stepping.crashes import Crash
 from zpala.environments.stepping.env_runner import EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
 from zpala.environments.stepping.timeouts import EnvCallKind, EnvCallTimeouts
-from zpala.rl.rollout import EnvStepOutputs
+from zpala.rl.step_outputs import EnvStepOutputs
 
 ACTIONS = 7  # The right action is the observation modulo this number.
 AGENTS = ("stays", "returns", "appears")

@@ -1,6 +1,11 @@
 """``environment.workers``: the same steps in other processes."""
 
+import json
+import subprocess
+import sys
 import warnings
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -12,6 +17,7 @@ from tests.environments.pools import started
 from tests.environments.test_make import new_rollout
 from zpala.environments.stepping.pool import WARNINGS_MAX, PoolOptions
 from zpala.errors import EnvironmentFailed
+from zpala.system import optional_torch
 
 WALK = "tests.diagnostics.broken_environments:Walk"
 
@@ -83,3 +89,43 @@ def test_a_warning_is_logged_once_for_all_workers(
     steps(f"{__name__}:Complaining", 2)
     assert caplog.messages == [f"{__name__}:Complaining: UserWarning: the map is out of date"]
     assert "out of date" not in capfd.readouterr().err
+
+
+def observed_in_new_process(*class_names: str) -> list[list[float]]:
+    """Returns a worker's observation for each class of torch_users.py. This process's fork server may have PyTorch."""
+    script = f"""
+import numpy as np
+import zpala.node.node
+from tests.environments.pools import started
+from zpala.environments.stepping.preflight import time_limit_of
+observations = []
+for name in {class_names}:
+    with started("tests.environments.torch_users:" + name, 1, seeds=[1], workers=1) as pool:
+        pool.inspect(time_limit_of)
+        pool.step(np.zeros(1, np.int64))
+        observations.append(pool.row.next_observation[0].tolist())
+print(observations)
+"""
+    ended = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, check=True, cwd=Path(__file__).parents[2]
+    )
+    return json.loads(ended.stdout)
+
+
+@pytest.mark.slow
+def test_a_worker_has_pytorch_only_if_its_environment_imports_it_and_then_seeds_it() -> None:
+    first_number = torch.rand((), generator=torch.Generator().manual_seed(1)).item()
+    assert observed_in_new_process("Plain", "ImportsLate") == [[0.0, 0.0], [1.0, first_number]]
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"), [("import os", False), ("import torch", True), ("from torch.nn import Linear", True)]
+)
+def test_the_fork_server_gets_pytorch_if_a_module_of_the_user_has_it(
+    code: str, expected: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    module = ModuleType("plant")
+    exec(code, vars(module))  # noqa: S102
+    modules = {"plant": module, "zpala.rl.rollout": sys.modules["zpala.rl.rollout"]}
+    monkeypatch.setattr(optional_torch, "sys", SimpleNamespace(modules=modules))
+    assert optional_torch.user_code_imports_torch() is expected

@@ -1,11 +1,13 @@
 """Settings of a node's process."""
 
 import os
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import torch
 
-from zpala.system.process_tuning import keep_freed_memory, with_batch_threads
+from zpala.system.process_tuning import flush_denormals, keep_freed_memory, with_batch_threads
 
 MMAP_THRESHOLD, TRIM_THRESHOLD = -3, -1  # glibc's malloc.h
 
@@ -42,3 +44,14 @@ def test_only_the_threads_of_the_created_object_are_batch_threads_and_they_keep_
     before = scheduling()
     assert with_batch_threads(scheduling_of_a_new_thread) == (os.SCHED_BATCH, before[1])
     assert scheduling() == before
+
+
+def test_a_thread_flushes_denormals() -> None:
+    def has_denormals() -> list[bool]:
+        torch.set_flush_denormal(False)
+        before = sys.float_info.min * 0.5 > 0.0
+        flush_denormals()
+        return [before, sys.float_info.min * 0.5 > 0.0]
+
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(has_denormals).result() == [True, False]

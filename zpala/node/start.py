@@ -15,11 +15,9 @@ from zpala.runs.directory import ResumeMode
 from zpala.runs.log_file import FOLLOWED_VARIABLE
 from zpala.runs.manifest import digest, newest_manifest
 from zpala.runs.rendezvous import written_by_owner
-from zpala.system.child_process import start_fork_server
 from zpala.system.process_count import initial_process_count
 from zpala.system.signals import end_on_signals
 from zpala.system.stdio import print_result
-from zpala.system.user_code.file_importer import SNAPSHOT_VARIABLE
 from zpala.transport import token as tokens
 from zpala.transport.peers_option import read_hosts, rendezvous_folder
 from zpala.transport.topology_files import load_topology
@@ -68,7 +66,6 @@ def start_node(
         raise ConfigError(
             f"--resume {resume}: give the run's directory with --run-dir, so that its checkpoints are found."
         )
-    _preload_workers(config)
     if peers is None:
         return _run_under_torchrun(config, resume, environ)
     text, hosts = read_hosts(peers)
@@ -122,7 +119,6 @@ def _run_with_rendezvous(config: Config, run: Path, resume: ResumeMode, environ:
         return ExitCode.FINISHED
     exit_code: int = ExitCode.UNEXPECTED
     try:
-        _preload_workers(config)
         from zpala.node.node import run_node
         from zpala.node.setup.node_setup import InitialPeers
 
@@ -144,15 +140,6 @@ def _refuse_other_seed(config: Config, run: Path) -> None:
             raise ConfigError(
                 f"{run}: this run has the seed {seed}, not {config.run.seed}. Give each seed a directory of its own."
             )
-
-
-def _preload_workers(config: Config) -> None:
-    """Starts the fork server for the preflight check, so that it imports PyTorch in parallel with this process."""
-    is_user_code = ":" in config.environment.id
-    # A launcher has already run the preflight check, unless the node runs from a code snapshot.
-    has_preflight = FOLLOWED_VARIABLE in os.environ and SNAPSHOT_VARIABLE not in os.environ
-    if is_user_code and config.environment.workers != 0 and not has_preflight:
-        start_fork_server("zpala.environments.stepping.worker")
 
 
 def check_wandb(config: Config) -> None:

@@ -1,11 +1,13 @@
-"""The spaces of the policy's actions, named as in Gymnasium."""
+"""The spaces of the policy's actions, named as in Gymnasium. PyTorch is imported late, for worker processes."""
 
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
-import torch
 from numpy.typing import ArrayLike, NDArray
+
+if TYPE_CHECKING:
+    import torch
 
 Actions = NDArray[Any]  # A batch of actions [N, *space.shape] in the dtype of the space.
 
@@ -20,7 +22,12 @@ class Discrete:
 
     n: int
     shape: ClassVar[tuple[int, ...]] = ()  # The shape of one action in the rollout.
-    dtype: ClassVar[torch.dtype] = torch.int64
+
+    @property
+    def dtype(self) -> torch.dtype:
+        import torch
+
+        return torch.int64
 
     @property
     def sizes(self) -> tuple[int, ...]:
@@ -40,7 +47,12 @@ class MultiDiscrete:
     """An action space with K simultaneous choices. Choice k has ``sizes[k]`` possible values."""
 
     sizes: tuple[int, ...]
-    dtype: ClassVar[torch.dtype] = torch.int64
+
+    @property
+    def dtype(self) -> torch.dtype:
+        import torch
+
+        return torch.int64
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -63,7 +75,12 @@ class Box:
 
     low: tuple[float, ...]
     high: tuple[float, ...]
-    dtype: ClassVar[torch.dtype] = torch.float32
+
+    @property
+    def dtype(self) -> torch.dtype:
+        import torch
+
+        return torch.float32
 
     @property
     def shape(self) -> tuple[int, ...]:

@@ -7,7 +7,7 @@ Messages between their threads determine which thread may access which rows (see
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -16,6 +16,7 @@ from torch import Tensor
 
 from zpala.rl.action_spaces import Box
 from zpala.rl.spec import EnvironmentSpec
+from zpala.rl.step_outputs import EnvStepOutputs
 
 NO_STEP = -(2**62)  # The value in ``Rollout.predecessors`` for a step without a predecessor.
 
@@ -39,27 +40,6 @@ class PerStep:
 
     dtype: torch.dtype = torch.float32
     shape: tuple[int, ...] = ()
-
-
-class EnvStepOutputs(NamedTuple):
-    """The output arrays that receive the results of one step of n environments.
-
-    They are usually views of one time step of the rollout, so the environments write in place.
-    """
-
-    next_observation: NDArray[Any]  # [n, ...]
-    reward: NDArray[np.float32]  # [n], not clipped.
-    terminated: NDArray[np.bool_]  # [n]
-    truncated: NDArray[np.bool_]  # [n]
-    valid: NDArray[np.bool_]  # [n], False for a reset, a crash or an absent agent.
-    final_observation: NDArray[Any]  # [n, ...], written only where terminated or truncated.
-    raw_reward: NDArray[np.float32]  # [n], the reward before any wrapper. Defined only for valid steps.
-
-    def part(self, columns: slice) -> EnvStepOutputs:
-        """Returns views of all output arrays for only the environments in the slice ``columns``."""
-        if columns.start == 0 and columns.stop == len(self.valid):
-            return self
-        return EnvStepOutputs._make([array[columns] for array in self])
 
 
 class Rollout:

@@ -8,7 +8,8 @@ All other seeds differ between nodes.
 import random
 
 import numpy as np
-import torch
+
+from zpala.system.optional_torch import seed_torch
 
 # The first element of a spawn key is its purpose, so that different purposes get different seeds.
 _ENVIRONMENTS = 1
@@ -53,4 +54,4 @@ def seed_process(seed: int) -> None:
     """
     random.seed(seed)
     np.random.seed(seed)
-    torch.manual_seed(seed)
+    seed_torch(seed)

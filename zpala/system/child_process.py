@@ -3,7 +3,7 @@
 ``multiprocessing`` creates the process with one of two start methods:
 
 * ``"spawn"`` starts a new interpreter, which needs some seconds to import PyTorch.
-* ``"forkserver"`` forks a server that has imported PyTorch already, so many children start at once.
+* ``"forkserver"`` forks a server that has imported the libraries already, so many children start at once.
   See ``start_fork_server``.
 
 A child inherits the pickles of stored objects (see ``user_code/pickled_objects.py``), so the ``object:...`` names in
@@ -261,7 +261,7 @@ def kill_fork_server() -> None:
 def stop_fork_server() -> None:
     """Kills the fork server and resource tracker of ``multiprocessing``, unless a child still runs.
 
-    This frees the memory of the server's copy of PyTorch. Both helper processes start again on
+    This frees the memory of the server's imports. Both helper processes start again on
     demand. ``multiprocessing`` has no public way to end them, and its private way waits without a
     timeout.
     """

@@ -15,7 +15,7 @@ import signal
 import sys
 import threading
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
@@ -24,6 +24,7 @@ import numpy as np
 from zpala.system.added_sys_paths import note_added_folders
 from zpala.system.fork_safe_lock import ForkSafeLock
 from zpala.system.logging_setup import restore_loggers
+from zpala.system.optional_torch import torch_unless_deferred
 
 if TYPE_CHECKING:
     import torch
@@ -42,20 +43,13 @@ def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
     Unless ``importing`` is set, the block starts in the working directory that the user's code last
     changed to, so that an environment's constructor finds its files.
     """
-    import torch
-
     global _directory_of_environments
+    restore_torch = _save_torch_settings()
     numpy_errors = np.geterr()
     filters = list(warnings.filters)
     folder = os.getcwd()
     search_path = list(sys.path)
     locale_name = locale.setlocale(locale.LC_ALL)
-    # A thread's first call of ``get_num_threads`` fixes PyTorch's thread count for that thread. The lock
-    # keeps this call from seeing the temporary count that ``torch_threads`` sets.
-    with _lock:
-        threads = torch.get_num_threads()
-    device = _default_device()
-    grad_enabled = torch.is_grad_enabled()
     handlers = {
         number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
     }
@@ -81,12 +75,29 @@ def preserve_global_state(*, importing: bool = False) -> Iterator[None]:
         added = [entry for entry in warnings.filters if entry[0] != "error" and entry not in filters]
         warnings.filters = added + filters  # also restores the order, which simplefilter changes
         locale.setlocale(locale.LC_ALL, locale_name)
+        restore_torch()
+        restore_loggers()
+
+
+def _save_torch_settings() -> Callable[[], None]:
+    """Returns a function that restores PyTorch's current thread count, default device and gradient mode."""
+    if (torch := torch_unless_deferred()) is None:
+        return lambda: None
+    # A thread's first call of ``get_num_threads`` fixes PyTorch's thread count for that thread. The lock
+    # keeps this call from seeing the temporary count that ``torch_threads`` sets.
+    with _lock:
+        threads = torch.get_num_threads()
+    device = _default_device()
+    grad_enabled = torch.is_grad_enabled()
+
+    def restore() -> None:
         if torch.get_num_threads() != threads:
             torch.set_num_threads(threads)
         if _default_device() != device:
             torch.set_default_device(None if device.type == "cpu" else device)
         torch.set_grad_enabled(grad_enabled)
-        restore_loggers()
+
+    return restore
 
 
 def _default_device() -> torch.device:
@@ -105,22 +116,21 @@ class _RandomStates:
         self._threads = 0
 
     def __enter__(self) -> None:
-        import torch
-
+        torch = torch_unless_deferred()
         with network_lock:
             if not self._threads:
-                self._states = random.getstate(), np.random.get_state(legacy=False), torch.get_rng_state()
+                torch_state = None if torch is None else torch.get_rng_state()
+                self._states = random.getstate(), np.random.get_state(legacy=False), torch_state
             self._threads += 1
 
     def __exit__(self, *exception: object) -> None:
-        import torch
-
         with network_lock:
             self._threads -= 1
             if not self._threads:
                 random.setstate(self._states[0])
                 np.random.set_state(self._states[1])
-                torch.set_rng_state(self._states[2])
+                if self._states[2] is not None:
+                    sys.modules["torch"].set_rng_state(self._states[2])
 
 
 preserved_random_states = _RandomStates()

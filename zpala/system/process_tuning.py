@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+import platform
 import resource
 import sys
 from collections.abc import Callable
@@ -9,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import numpy as np
-import torch
 
 from zpala.system.cgroups import available_cores, reserved_cores
 
@@ -19,6 +19,9 @@ SWITCH_INTERVAL_S = 0.0002
 _TRIM_THRESHOLD = -1  # M_TRIM_THRESHOLD and M_MMAP_THRESHOLD of glibc's malloc.h
 _MMAP_THRESHOLD = -3
 _LARGEST_KEPT_BYTES = (2**30, 2**25)  # older glibc refuses more than half of a 64 MiB heap
+# The 32-bit word of C's fenv_t, and its bits, that flush denormals: FTZ and DAZ of MXCSR, or FZ of FPCR.
+# ``torch.set_flush_denormal`` sets the same bits, but worker processes may lack PyTorch.
+_FLUSH_FLAGS = {"x86_64": (7, 0x8040), "aarch64": (0, 1 << 24)}
 _TUNED_BY_USER = ("GLIBC_TUNABLES", "MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "MALLOC_TOP_PAD_")
 
 
@@ -28,6 +31,8 @@ def prepare_process(threads: int, *, deterministic: bool = False) -> None:
     With ``deterministic``, PyTorch uses only bitwise reproducible operations, and raises an error
     if a CUDA operation has no deterministic implementation.
     """
+    import torch  # Worker processes import this module, too.
+
     if deterministic:
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # read by cuBLAS when it starts
         torch.use_deterministic_algorithms(True)
@@ -43,10 +48,18 @@ def prepare_process(threads: int, *, deterministic: bool = False) -> None:
 
 def flush_denormals() -> None:
     """Makes this thread treat denormal numbers as 0, because arithmetic on them is tens of times slower."""
-    torch.set_flush_denormal(False)  # The thread may have inherited the flag.
+    if platform.machine() not in _FLUSH_FLAGS:
+        return
+    word, flags = _FLUSH_FLAGS[platform.machine()]
+    libc = ctypes.CDLL(None)
+    state = (ctypes.c_uint32 * 8)()
+    libc.fegetenv(state)
+    state[word] &= ~flags  # The thread may have inherited the flags.
+    libc.fesetenv(state)
     for dtype in (np.float32, np.float64):
         np.finfo(dtype)  # Older versions of NumPy compute these limits once, and warn if a denormal one is 0.
-    torch.set_flush_denormal(True)
+    state[word] |= flags
+    libc.fesetenv(state)
 
 
 def with_batch_threads[Result](create: Callable[[], Result]) -> Result:

@@ -16,7 +16,7 @@ from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, Error
 from zpala.runs.directory import ResumeMode
 from zpala.runs.manifest import Manifest, make_manifest, parse_manifest
-from zpala.system.child_process import end_programs_with_this_process, run_in_this_process, start_fork_server
+from zpala.system.child_process import end_programs_with_this_process, run_in_this_process
 from zpala.system.output_rate_limit import limit_output
 from zpala.system.signals import end_on_signals
 from zpala.system.stdio import STDERR, STDOUT, end_process, print_error
@@ -29,8 +29,6 @@ def check(folder: Path, name: str) -> None:
     """Runs the preflight check of the node ``name`` on its uploaded files in ``folder``, and raises any error."""
     file = folder / messages.MANIFEST
     shipped = parse_manifest(file.read_text(encoding="utf-8"), file)
-    if ":" in shipped.settings["environment.id"] and shipped.settings["environment.workers"] != 0:
-        start_fork_server("zpala.environments.stepping.worker")  # it imports PyTorch while this process does
     from zpala.node.callbacks import find_callback
     from zpala.node.setup.build import check_parts
     from zpala.node.setup.preflight import check_environment, inherited_preflights

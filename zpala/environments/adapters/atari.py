@@ -20,7 +20,7 @@ from zpala.environments.adapters.vector import VectorEnvAdapter
 from zpala.environments.settings import EnvironmentConfig
 from zpala.environments.wrapping.wrappers import wrap
 from zpala.errors import UnsupportedEnvironment
-from zpala.rl.rollout import EnvStepOutputs
+from zpala.rl.step_outputs import EnvStepOutputs
 
 FRAMES_PER_S = 60
 FLICKER_FRAMES = 4  # Pac-Man draws one of its four ghosts in each frame.

@@ -20,8 +20,8 @@ from zpala.environments.step_validation import NonFiniteError, finite_reward, va
 from zpala.environments.wrapping.attribute_overrides import AttributeUpdater
 from zpala.environments.wrapping.wrappers import inner_rewards
 from zpala.errors import UnsupportedEnvironment
-from zpala.rl.rollout import EnvStepOutputs
 from zpala.rl.spec import MASK
+from zpala.rl.step_outputs import EnvStepOutputs
 
 MASK_METHOD = "action_masks"  # The method that offers a mask to sb3-contrib's MaskablePPO.
 

@@ -20,7 +20,7 @@ from zpala.environments.adapters.base import EnvAdapter, StepResult, mask_of
 from zpala.environments.adapters.episode_metrics import mean_info, metrics_of
 from zpala.environments.step_validation import NonFiniteError, finite_reward, values_of
 from zpala.errors import UnsupportedEnvironment
-from zpala.rl.rollout import EnvStepOutputs
+from zpala.rl.step_outputs import EnvStepOutputs
 
 # The SuperSuit wrapper that gives all agents the same space, for error messages.
 _PADDING = {"observation_space": "pad_observations_v0", "action_space": "pad_action_space_v0"}

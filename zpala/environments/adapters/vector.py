@@ -18,8 +18,8 @@ from zpala.environments.adapters.base import EnvAdapter, StepResult
 from zpala.environments.adapters.episode_metrics import last_info, metrics_of
 from zpala.environments.step_validation import REWARD_MAX, NonFiniteError, values_of
 from zpala.errors import UnsupportedEnvironment
-from zpala.rl.rollout import EnvStepOutputs
 from zpala.rl.spec import MASK
+from zpala.rl.step_outputs import EnvStepOutputs
 
 NAME_ONE_ENVIRONMENT = "name a factory that returns one gymnasium.Env or a pettingzoo.ParallelEnv"
 

@@ -19,8 +19,8 @@ from zpala.environments.spaces.observations import ONE_HOT_MAX, ObservationEncod
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.action_spaces import Actions, Box
 from zpala.rl.observation_layout import unpack
-from zpala.rl.rollout import EnvStepOutputs, Rollout
 from zpala.rl.spec import MASK, EnvironmentSpec
+from zpala.rl.step_outputs import EnvStepOutputs
 
 
 class StorageFormat:
@@ -50,8 +50,7 @@ class StorageFormat:
         return StorageFormat, (self.spec, *plain_spaces, self.agents)
 
     def empty_row(self, num_envs: int) -> EnvStepOutputs:
-        columns = self.spec.num_slots(num_envs)
-        return Rollout(self.spec, 1, columns).row(0, 0, columns)
+        return EnvStepOutputs.zeros(self.spec, self.spec.num_slots(num_envs))
 
     def bare(self, rows: NDArray[Any]) -> NDArray[Any]:
         """Returns an array view of the observations in ``rows``, without the data that is stored with them.

@@ -21,7 +21,7 @@ from zpala.environments.stepping.crashes import Crash
 from zpala.environments.stepping.env_runner import EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
 from zpala.environments.stepping.timeouts import EnvCallKind, EnvCallTimeouts
 from zpala.environments.stepping.worker import WorkerLost, WorkerProcess
-from zpala.rl.rollout import EnvStepOutputs
+from zpala.rl.step_outputs import EnvStepOutputs
 from zpala.system.process_tuning import flush_denormals
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.transport import sockets

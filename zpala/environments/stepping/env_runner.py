@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 import numpy as np
-import torch
 from gymnasium.vector import SyncVectorEnv
 from numpy.typing import NDArray
 
@@ -30,8 +29,9 @@ from zpala.environments.stepping.timeouts import EnvCallKind
 from zpala.environments.wrapping.attribute_overrides import Arguments
 from zpala.environments.wrapping.wrapper_state import WrapperState, is_finite, load_wrapper_state, read_wrapper_state
 from zpala.errors import ConfigError, UnsupportedEnvironment
-from zpala.rl.rollout import EnvStepOutputs
+from zpala.rl.step_outputs import EnvStepOutputs
 from zpala.system.global_state import preserve_global_state, preserved_random_states
+from zpala.system.optional_torch import seed_torch
 from zpala.system.subprocess_tracker import EnvSubprocessTracker
 
 STATE_COPY_SHARE = 0.01  # The largest fraction of the time that copying wrappers' states may take.
@@ -145,7 +145,7 @@ def _seed_global_generators(seed: int) -> None:
     """Seeds Python, NumPy and PyTorch, because many environments ignore the seed of their reset."""
     random.seed(seed)
     np.random.seed(seed)
-    torch.default_generator.manual_seed(seed)
+    seed_torch(seed, cpu_only=True)
 
 
 class EnvRunner:

@@ -46,8 +46,8 @@ from zpala.environments.stepping.worker import INTERRUPT_S
 from zpala.environments.wrapping.attribute_overrides import ANY_NAME, Arguments
 from zpala.environments.wrapping.wrapper_state import WrapperState
 from zpala.errors import EnvironmentFailed, UnsupportedEnvironment
-from zpala.rl.rollout import EnvStepOutputs
 from zpala.rl.seeding import next_seed
+from zpala.rl.step_outputs import EnvStepOutputs
 from zpala.system.threads import POLL_INTERVAL_S
 from zpala.system.wait_notices import FIRST_NOTICE_S, WaitNotices
 

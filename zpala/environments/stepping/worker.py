@@ -3,6 +3,8 @@
 Workers are for environment instances that are slow, need a process of their own, or may hang or crash in native
 code. An actor sends a ``RunnerRequest``, and the worker answers with a ``WorkerReply`` before each call of an
 environment instance and at the end. So a worker that dies loses only the call that it was making.
+
+This module and its imports must not import PyTorch at their top level; see ``optional_torch.py``.
 """
 
 import os
@@ -17,16 +19,16 @@ from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
-import torch
 from threadpoolctl import threadpool_limits
 
 from zpala.environments.name_resolution import resolve
 from zpala.environments.stepping.env_runner import Announce, EnvRunner, RunnerReply, RunnerRequest, RunnerSpec
 from zpala.environments.stepping.timeouts import EnvCallKind
 from zpala.errors import ConfigError
-from zpala.rl.rollout import EnvStepOutputs
 from zpala.rl.seeding import seed_process
+from zpala.rl.step_outputs import EnvStepOutputs
 from zpala.system.child_process import ChildProcess, MemoryRole, start_fork_server
+from zpala.system.optional_torch import defer_torch, torch_unless_deferred, user_code_imports_torch
 from zpala.system.process_tuning import flush_denormals
 from zpala.system.signals import ending_signals
 from zpala.system.threads import POLL_INTERVAL_S
@@ -62,7 +64,9 @@ class WorkerProcess:
         self._announce = announce
         self._is_abandoned = is_abandoned
         self._is_busy = False
-        self._process = ChildProcess(_main, job, start_method=start_fork_server(__name__))
+        # Workers share the memory of the modules that the fork server has imported.
+        modules = ["torch", __name__] if user_code_imports_torch() else [__name__]
+        self._process = ChildProcess(_main, job, start_method=start_fork_server(*modules))
         _limit_transfers(self._process.connection, job.settings.start_limit_s)
 
     def serve(self, request: RunnerRequest, row: EnvStepOutputs | None) -> None:
@@ -146,12 +150,14 @@ def _main(actor: Connection, job: RunnerSpec) -> None:
     # Job schedulers send these signals to all processes, but the node decides when a worker ends.
     for number in ending_signals():
         signal.signal(number, lambda *_: None)
+    defer_torch()
     flush_denormals()
     if (cores := job.settings.cores) is not None:
         # The variables limit the threads of libraries and programs that are loaded later.
         os.environ.update(dict.fromkeys(_THREAD_VARIABLES, str(cores)))
         threadpool_limits(cores)
-        torch.set_num_threads(cores)
+        if torch := torch_unless_deferred():
+            torch.set_num_threads(cores)
     server = _Server(actor, job)
     if job.avoids_main_thread:
         thread = threading.Thread(target=server.run)

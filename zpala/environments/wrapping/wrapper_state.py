@@ -19,11 +19,11 @@ from typing import Any
 
 import gymnasium
 import numpy as np
-import torch
 from gymnasium.vector import VectorEnv
 
 from zpala.environments.wrapping.unwrap import is_pettingzoo
 from zpala.errors import UnsupportedEnvironment
+from zpala.system.optional_torch import torch_unless_deferred
 
 # The state of one environment and its wrappers, as JSON. A key is the name of a class, followed by
 # the attribute for running statistics. Its list has one entry per object, the outermost first.
@@ -143,14 +143,19 @@ def _statistics(layer: Any) -> Iterator[tuple[str, Any]]:
 def _is_number(value: Any) -> bool:
     if isinstance(value, np.ndarray):
         return value.dtype.kind in "iuf"
-    return isinstance(value, int | float | np.number | torch.Tensor)
+    return isinstance(value, int | float | np.number) or _is_tensor(value)
+
+
+def _is_tensor(value: Any) -> bool:
+    torch = torch_unless_deferred()
+    return torch is not None and isinstance(value, torch.Tensor)
 
 
 def encoded(value: Any) -> Any:
     """Returns ``value`` in a form that JSON can store. Raises TypeError for unsupported types."""
     if isinstance(value, float) and not np.isfinite(value):  # JSON has no NaN or infinity.
         value = np.float64(value)
-    if isinstance(value, torch.Tensor):
+    if _is_tensor(value):
         return {"tensor": encoded(value.detach().cpu().numpy())}
     if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufc":
         data = b64encode(np.ascontiguousarray(value).tobytes()).decode()
@@ -179,6 +184,8 @@ def decoded(value: Any) -> Any:
     if not isinstance(value, dict):
         return value
     if "tensor" in value:
+        import torch
+
         return torch.from_numpy(decoded(value["tensor"]))
     if "tuple" in value:
         return tuple(decoded(value["tuple"]))

@@ -27,7 +27,8 @@ from zpala.node.loop.updates import Updater
 from zpala.rl.algorithms.a2c import A2C
 from zpala.rl.learning.acting_policy import ACTIONS, ActingPolicy
 from zpala.rl.learning.executor import sleep_until_done
-from zpala.rl.rollout import EnvStepOutputs, Rollout
+from zpala.rl.rollout import Rollout
+from zpala.rl.step_outputs import EnvStepOutputs
 
 # If the timing must not matter, the actors play this share of the next rollout before an update.
 FIXED_SHARE = 0.4

@@ -139,7 +139,7 @@ class Evaluator:
             BLOCK * rank + TRAINING_MAX, run.eval_envs or default_envs, directory.instances_path, evaluation=True
         )
         self._limit_s = settings.start_limit_s
-        # The workers' fork server has already imported PyTorch.
+        # The workers' fork server has already imported some of the libraries.
         self._start_method: StartMethod = start_fork_server() if settings.worker_count else "spawn"
         self._output = directory.path / EVALUATION_LOG
         self._progress = (0, 0)  # the episodes and env_steps of the running evaluation

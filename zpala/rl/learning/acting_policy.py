@@ -19,7 +19,8 @@ from zpala.rl.learning.cuda_graphs import WARM_UP_RUNS, CudaRecorder, GraphExecu
 from zpala.rl.learning.executor import Executor, Fixed
 from zpala.rl.learning.policy_gradient_base import STATES, STATES_BEFORE, ActInputs, PolicyGradient, sample_actions
 from zpala.rl.models.flat_parameters import FlatParameters
-from zpala.rl.rollout import EnvStepOutputs, Rollout
+from zpala.rl.rollout import Rollout
+from zpala.rl.step_outputs import EnvStepOutputs
 
 HIGH_PRIORITY = -1
 ACTIONS = "actions"
