@@ -17,6 +17,7 @@ from zpala.errors import ExitCode
 from zpala.runs.directory import LaunchInfo, LaunchMethod, write_facts
 from zpala.runs.log_file import LogLine
 from zpala.runs.progress import DisplayState
+from zpala.system.logging_setup import Topic
 
 
 class Terminal(io.StringIO):
@@ -183,7 +184,7 @@ def test_the_plans_of_other_machines_are_shown() -> None:
     output = io.StringIO()
     with display(output) as shown:
         for name, cores in (("n0", 8), ("n1", 8), ("n2", 4)):
-            shown.log(name, LogLine(logging.INFO, f"plan: 1 node on {cores} cores"))
+            shown.log(name, LogLine(logging.INFO, f"plan: 1 node on {cores} cores", Topic.PLAN))
     assert output.getvalue().splitlines() == ["[n0, n1] plan: 1 node on 8 cores", "[n2] plan: 1 node on 4 cores"]
 
 
@@ -193,7 +194,7 @@ def test_notices_that_differ_in_their_numbers_share_a_line_and_a_pause(monkeypat
     with display(output) as shown:
         for names in (["n0", "n1"], ["n2"]):
             for seconds, name in enumerate(names, 5):
-                shown.log(name, LogLine(logging.INFO, f"waiting for a licence ({seconds} s)"))
+                shown.log(name, LogLine(logging.INFO, f"waiting for a licence ({seconds} s)", Topic.WAIT))
             shown.refresh()
     assert output.getvalue() == "[n0, n1] waiting for a licence (5 s)\n"
 

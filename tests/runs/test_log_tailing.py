@@ -5,6 +5,8 @@ from pathlib import Path
 
 from zpala.runs.log_file import LogFileHandler, LogLine
 from zpala.runs.log_tailing import NodeLogTailer
+from zpala.system.logging_setup import Topic, set_handlers
+from zpala.system.wait_notices import tell
 
 
 def append(path: Path, text: str) -> None:
@@ -36,3 +38,14 @@ def test_all_lines_of_a_message_have_its_level(tmp_path: Path) -> None:
         LogLine(logging.INFO, "two"),
         LogLine(logging.INFO, "lines"),
     ]
+
+
+def test_a_line_keeps_its_topic(tmp_path: Path) -> None:
+    follower = NodeLogTailer(tmp_path)
+    set_handlers(handler := LogFileHandler(tmp_path / "log.txt"))
+    try:
+        tell("a licence")
+    finally:
+        set_handlers()
+        handler.close()
+    assert follower.take_log_lines() == [LogLine(logging.INFO, "waiting for a licence", Topic.WAIT)]

@@ -5,11 +5,10 @@ stderr has the output of environments, and the log lines that are not in log.txt
 """
 
 import logging
-import re
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -77,6 +76,7 @@ class ControlLoop:
         self._nodes_outlive = self._is_remote and not isinstance(backends[0], RayBackend)
         self._received = [] if received is None else received  # The runs of several seeds share this list.
         self._shown_problems = dict.fromkeys(self._names, "")  # the last problem shown for each node
+        self._disconnected: set[str] = set()  # the nodes that were reported as unreachable
 
     def run(self, loop: NodeActionExecutor) -> ObservedState:
         """Performs the reconciler's actions until the action FINISH, and returns the final observed state."""
@@ -173,10 +173,9 @@ class ControlLoop:
         for row in rows if begun else ():
             outdated = self._is_remote and row is not rows[-1]  # Hours of rows may arrive at once.
             self._display.take_row(name, row, outdated=outdated)
-            ranks = re.findall(r"\b[0-9]{1,5}\b", str(row.get("gossip/unmet", "")))
             logged = row.get("cluster_env_steps")
             cluster_env_steps = logged if isinstance(logged, int) else 0  # Another machine's rows are untrusted.
-            node = after_row(node, frozenset(map(int, ranks)), time.monotonic(), cluster_env_steps)
+            node = after_row(node, _unmet_ranks(row), time.monotonic(), cluster_env_steps)
         shown.state = replace(node.last, phase=shown.phase).state
         if node.busy and shown.state is DisplayState.NOT_STARTED:
             shown.state = DisplayState.STARTING
@@ -191,9 +190,11 @@ class ControlLoop:
         name = self._names[node.rank]
         text = str(result.error) if result and result.error else advice_of(node.last)
         if node.last.problem:
+            self._disconnected.add(name)
             outlook = _REPLACING if isinstance(node.last.problem, NoMachine) else _TRYING_AGAIN
             text = f"{str(node.last.problem).rstrip('.')}. {outlook}"
-        elif self._shown_problems[name].endswith((_TRYING_AGAIN, _REPLACING)):
+        elif name in self._disconnected:
+            self._disconnected.remove(name)
             self._display.note(name, "connected again")
             self._shown_problems[name] = ""
         was_signalled = node.signal and node.last.stage is ProcessStage.ENDED
@@ -206,6 +207,14 @@ class ControlLoop:
 
     def _labels(self, ranks: Sequence[int], prefix: str) -> str:
         return prefix + labels_of([self._backends[rank].host for rank in ranks]) if ranks else ""
+
+
+def _unmet_ranks(row: Mapping[str, object]) -> frozenset[int]:
+    """Returns the ranks that a node has never heard of, according to an untrusted ``row`` of its metrics."""
+    ranks = row.get("gossip/unmet")
+    if not isinstance(ranks, list):
+        return frozenset()
+    return frozenset(rank for rank in ranks if isinstance(rank, int) and rank >= 0)
 
 
 @contextmanager

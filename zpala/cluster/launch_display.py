@@ -34,7 +34,6 @@ from zpala.gossip.phases import Phase
 from zpala.node.reporting.evaluation import describe_best
 from zpala.node.reporting.metrics import FIRST_INTERVAL_S
 from zpala.node.reporting.next_commands import describe_next_commands, zpala_executable
-from zpala.node.setup.plan_messages import PLAN_PREFIX
 from zpala.results.final_evaluation import describe_final_agent
 from zpala.runs.checkpoints import checkpoint_paths
 from zpala.runs.directory import LaunchMethod, node_path, read_facts
@@ -43,9 +42,10 @@ from zpala.runs.log_tailing import last_row
 from zpala.runs.metrics_log import EVAL, format_evaluation, format_return, numbers_of
 from zpala.runs.process_status import ProcessStatus
 from zpala.runs.progress import DisplayState, NodeMetrics, Progress, format_speed, progress_of
+from zpala.system.logging_setup import Topic
 from zpala.system.stdio import discard_output, printable
 from zpala.system.tables_and_progress import console_for, in_notebook
-from zpala.system.wait_notices import FIRST_NOTICE_S, NOTICE_INTERVAL_S, NOTICE_PREFIX
+from zpala.system.wait_notices import FIRST_NOTICE_S, NOTICE_INTERVAL_S
 
 CONTROLLER_RETURNS = ("controller/return", "controller/eval/return")
 PLAIN_WIDTH = 120  # width of the summary in characters, without a terminal
@@ -187,9 +187,9 @@ class RunProgressDisplay:
 
     def log(self, name: str, line: LogLine) -> None:
         """Shows a node's log line if it reports a long wait or a plan, or is above INFO. ``verbose`` shows all."""
-        if line.text.startswith(NOTICE_PREFIX) and not self._verbose:
+        if line.topic is Topic.WAIT and not self._verbose:
             self._messages.add_notice(name, line.text)
-        elif line.text.startswith(PLAN_PREFIX):
+        elif line.topic is Topic.PLAN:
             self.note(name, line.text, once=True)
         elif self._verbose or line.level > logging.INFO:
             # All nodes warn of the same things while they start, some much later than others.

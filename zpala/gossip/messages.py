@@ -368,7 +368,7 @@ class Reject:
     """
 
     code: Word
-    field: Word = ""  # the name of the value on which the two nodes differ
+    field: Word = ""  # the name of the value on which the two nodes differ, or the ``code`` of a ``ProtocolError``
     mine: Text = ""  # the sender's value, or an explanation
     yours: Text = ""
     fatal: bool = False  # whether a retry is pointless for now

@@ -21,7 +21,7 @@ from dataclasses import replace
 
 from zpala.gossip import messages as m
 from zpala.gossip.absences import Absences
-from zpala.gossip.codec import clip
+from zpala.gossip.codec import ProtocolError, clip
 from zpala.gossip.events import (
     Action,
     Disconnect,
@@ -510,7 +510,8 @@ class Protocol:
                 source = "an unknown sender" if rank is None else node.hosts[rank].name
                 node.out.log("warning", f"invalid message number {count}, from {source}: {problem}")
             if link is not None:
-                node.out.append(SendReply(link, m.Reject(code="bad_message", mine=problem)))
+                failed_check = error.code if isinstance(error, ProtocolError) else ""
+                node.out.append(SendReply(link, m.Reject(code="bad_message", field=failed_check, mine=problem)))
         return self._advance(now)
 
     def on_link_lost(self, link: bytes | None, rank: int | None, now: float) -> list[Action]:

@@ -8,29 +8,51 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from zpala.system.logging_setup import Topic
+
 # A launcher sets this environment variable, because it shows both a node's stderr and its log.txt.
 FOLLOWED_VARIABLE = "ZPALA_LOG_FOLLOWED"
-FORMATTER = logging.Formatter(
-    "%(asctime)s.%(msecs)03dZ %(levelname)s [%(threadName)s] %(message)s", "%Y-%m-%dT%H:%M:%S"
+_FIRST_LINE = re.compile(
+    rf"\d{{4}}-\d\d-\d\dT[\d:.]+Z (?P<level>\w+)(?::(?P<topic>{'|'.join(Topic)}))? \[.*?\] (?P<text>.*)"
 )
-FORMATTER.converter = time.gmtime
-_FIRST_LINE = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z (?P<level>\w+) \[.*?\] (?P<text>.*)")
+
+
+class _Formatter(logging.Formatter):
+    """Writes the time in UTC, the level with any topic, the thread and the message."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802  # the name is Python's
+        moment = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
+        topic = getattr(record, "topic", None)
+        level = f"{record.levelname}:{topic}" if topic else record.levelname
+        return f"{moment}.{int(record.msecs):03d}Z {level} [{record.threadName}] {record.message}"
+
+
+FORMATTER = _Formatter()
 
 
 class LogLine(NamedTuple):
     level: int
     text: str
+    topic: Topic | None = None
+
+
+def format_log_line(line: LogLine) -> str:
+    """Returns ``line`` as log.txt would have it, for a process that has no log handlers."""
+    record = logging.LogRecord("zpala", line.level, "", 0, line.text, None, None)
+    record.topic = line.topic
+    return FORMATTER.format(record)
 
 
 def parse_log_line(line: str, level: int) -> LogLine:
-    """Splits a line of log.txt into its level and its message, dropping time and thread.
+    """Splits a line of log.txt into its level, message and topic, dropping time and thread.
 
     A line without such a prefix, as in a traceback, stays unchanged and gets the given ``level``.
     """
     match = _FIRST_LINE.fullmatch(line)
     if match is None:
         return LogLine(level, line)
-    return LogLine(logging.getLevelNamesMapping().get(match["level"], level), match["text"])
+    topic = Topic(match["topic"]) if match["topic"] else None
+    return LogLine(logging.getLevelNamesMapping().get(match["level"], level), match["text"], topic)
 
 
 class LogFileHandler(logging.FileHandler):

@@ -5,6 +5,15 @@ silences the whole process. Outside of a node, zpala is a library and obeys such
 """
 
 import logging
+from enum import StrEnum
+
+
+class Topic(StrEnum):
+    """A kind of INFO message that ``zpala launch`` shows. Log it with ``extra={"topic": ...}``."""
+
+    PLAN = "plan"
+    WAIT = "wait"
+
 
 # The ``extra`` of an INFO message about a node's start by which few users decide anything. Until the node's first line
 # of progress, such a message goes only to log.txt.

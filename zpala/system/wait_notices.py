@@ -7,11 +7,11 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
+from zpala.system.logging_setup import Topic
 from zpala.system.stdio import print_error
 
 FIRST_NOTICE_S = 5.0  # A shorter wait is not mentioned.
 NOTICE_INTERVAL_S = 30.0
-NOTICE_PREFIX = "waiting for "  # ``zpala launch`` recognises the notices of its nodes by this prefix.
 
 _log = logging.getLogger(__name__)
 # A stack of print functions; the top one prints the notices. A progress bar pushes one that prints above the bar.
@@ -40,9 +40,9 @@ class WaitNotices:
 def tell(subject: str) -> None:
     """Logs "waiting for ``subject``", or prints it on stderr if INFO messages are not logged."""
     if _log.isEnabledFor(logging.INFO) and _log.hasHandlers():
-        _log.info("%s%s", NOTICE_PREFIX, subject)
+        _log.info("waiting for %s", subject, extra={"topic": Topic.WAIT})
     else:
-        printers[-1](NOTICE_PREFIX + subject)
+        printers[-1](f"waiting for {subject}")
 
 
 def waiting_for(subject: str) -> AbstractContextManager[None]:

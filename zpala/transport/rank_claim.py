@@ -283,6 +283,18 @@ def _is_link_local(address: str) -> bool:
     return is_numeric(address) and ":" in address and ipaddress.ip_address(address).is_link_local
 
 
+def is_port_taken(listen: str | None, probe_port: int | None) -> bool:
+    """Returns whether another program has a fixed port of a node: that of ``--listen``, or ``node.probe_port``."""
+    address, listen_port = _parse_listen(listen or WILDCARD)
+    for port in filter(None, (listen_port, probe_port)):
+        try:
+            sockets.listening_socket(address, port).close()
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                return True
+    return False
+
+
 def listen_anywhere(listen: str | None) -> tuple[socket.socket, list[str]]:
     """Listens on a free port, and returns the socket with the addresses at which peers may find it.
 

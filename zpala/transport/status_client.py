@@ -139,7 +139,7 @@ def _converse(
                     return StatusReply(problem=NoReplyReason.OTHER_VERSION, advice=advice)
                 return StatusReply(message, time.monotonic() - (asked_at or now))
             if isinstance(message, Reject):
-                rejection = NoReplyReason.OTHER_VERSION if "version" in message.mine else NoReplyReason.REJECTED
+                rejection = NoReplyReason.OTHER_VERSION if message.field == "version" else NoReplyReason.REJECTED
                 return StatusReply(problem=rejection, advice=message.mine)
         for event, value in dealer.failed_handshakes():
             if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:

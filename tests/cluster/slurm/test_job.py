@@ -1,8 +1,12 @@
 """When a Slurm job restarts its node, when it gives up, and how it limits the output. The node is simulated."""
 
+import itertools
+import json
 import math
 import os
+import socket
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,11 +14,13 @@ from pathlib import Path
 import pytest
 
 from tests.node.test_rendezvous_client import entry
+from tests.ports import free_ports
 from tests.system.chatty import LAST_LINE, flooding_python
 from zpala.cluster.slurm import job
 from zpala.cluster.slurm.commands import SlurmClient, job_file
-from zpala.cluster.slurm.job import JobSupervisor, read_history
+from zpala.cluster.slurm.job import JobRestartState, JobSupervisor, read_history
 from zpala.errors import ExitCode
+from zpala.gossip.messages import EndReason
 from zpala.runs.rendezvous import Rendezvous
 from zpala.system.output_rate_limit import FILE_MAX_BYTES
 
@@ -104,3 +110,41 @@ def test_the_output_of_a_job_stays_small(tmp_path: Path, monkeypatch: pytest.Mon
     assert JobSupervisor(tmp_path, 0, 60.0, Controller())._run_node(dict(os.environ)) == 0
     assert output.stat().st_size < FILE_MAX_BYTES
     assert output.read_text().endswith(f"{LAST_LINE}\n")
+
+
+def supervise(run: Path, monkeypatch: pytest.MonkeyPatch, run_node: Callable[[dict[str, str]], int]) -> JobRestartState:
+    """Runs one job on a simulated clock, with ``run_node`` in place of its node."""
+    for folder in ("slurm", "rendezvous"):
+        (run / folder).mkdir()
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(job, "time", Scenario(run, 0, 0, 0.0))
+    monkeypatch.setattr(job, "ending_signals", tuple)
+    monkeypatch.setattr(job, "snapshot_variables", lambda run: {})
+    monkeypatch.setattr(JobSupervisor, "_run_node", staticmethod(run_node))
+    JobSupervisor(run, 0, 60.0, Controller()).run()
+    return read_history(run, 0)
+
+
+@pytest.mark.parametrize("is_taken", [True, False])
+def test_a_job_moves_after_an_error_of_the_network_only_if_its_port_is_taken(
+    is_taken: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (port,) = free_ports(1)
+    (tmp_path / "config.toml").write_text(f'[node]\nlisten = "127.0.0.1:{port}"\n')
+    with socket.create_server(("127.0.0.1", port if is_taken else 0)):
+        history = supervise(tmp_path, monkeypatch, lambda variables: ExitCode.NETWORK)
+    assert (history.moves, history.exit_code) == ((1, None) if is_taken else (0, ExitCode.NETWORK))
+
+
+@pytest.mark.parametrize("reason", [EndReason.MEMORY, None])
+def test_a_job_advises_more_memory_if_its_node_ends_at_its_limit(
+    reason: EndReason | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    starts = itertools.count()
+
+    def run_node(variables: dict[str, str]) -> int:
+        (tmp_path / "nodes/n0").mkdir(parents=True, exist_ok=True)
+        (tmp_path / "nodes/n0/run.json").write_text(json.dumps({"started": str(next(starts)), "reason": reason}))
+        return ExitCode.UNEXPECTED
+
+    assert ("--mem" in supervise(tmp_path, monkeypatch, run_node).problem) == (reason is EndReason.MEMORY)

@@ -46,9 +46,10 @@ from zpala.gossip import codec
 from zpala.gossip.hosts import Host
 from zpala.gossip.messages import Status
 from zpala.runs.directory import node_path
+from zpala.runs.log_file import parse_log_line
+from zpala.system.logging_setup import Topic
 from zpala.system.output_rate_limit import OutputRateLimiter
 from zpala.system.stdio import printable
-from zpala.system.wait_notices import NOTICE_PREFIX
 
 # The longest time without a progress notice during a node's preflight check. Importing PyTorch from a network drive
 # takes minutes. A node that waits for its environment prints notices, and has its own timeouts.
@@ -148,7 +149,7 @@ class SshBackend:
             self._disconnect()
             raise
         except FileChanged as error:
-            file = printable(str(error).removeprefix(messages.FILES))
+            file = printable(error.name.removeprefix(messages.FILES))
             raise ConfigError(
                 f"{file} has changed since the run was started, so this machine can't get it. "
                 "Restore it, or stop the run and resume it with the new file."
@@ -198,7 +199,7 @@ class SshBackend:
             self.output.extend(lines)
             return view
         # The other lines of a preflight check are shown with its error, or once the node trains.
-        notices = [line for line in lines if line.startswith(NOTICE_PREFIX)]
+        notices = [line for line in lines if parse_log_line(line, 0).topic is Topic.WAIT]
         self.output.extend(notices)
         kept, heard_at = check
         kept.extend(line for line in lines if line not in notices)

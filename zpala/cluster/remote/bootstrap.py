@@ -5,6 +5,7 @@ start of a node, so the check runs in the node's own process, and the node reuse
 to stdout when the check has passed, and continues after it has read a line from stdin.
 """
 
+import logging
 import os
 import signal
 import sys
@@ -15,13 +16,16 @@ from zpala.cluster.remote import messages
 from zpala.config.precedence import load_config
 from zpala.errors import ConfigError, Error
 from zpala.runs.directory import ResumeMode
+from zpala.runs.log_file import LogLine, format_log_line
 from zpala.runs.manifest import Manifest, make_manifest, parse_manifest
 from zpala.system.child_process import end_programs_with_this_process, run_in_this_process
+from zpala.system.logging_setup import Topic
 from zpala.system.output_rate_limit import limit_output
 from zpala.system.signals import end_on_signals
 from zpala.system.stdio import STDERR, STDOUT, end_process, print_error
 from zpala.system.torch_env_vars import prepare_import
 from zpala.system.user_code.pickled_objects import add_pickles
+from zpala.system.wait_notices import printers
 from zpala.transport.peers_option import read_hosts
 
 
@@ -60,12 +64,18 @@ def _refuse_other_code(shipped: Manifest, here: Manifest) -> None:
             )
 
 
+def _print_notice(text: str) -> None:
+    """Prints the notice of a long wait with its topic, by which the launcher tells it from the simulator's output."""
+    print_error(format_log_line(LogLine(logging.INFO, text, Topic.WAIT)))
+
+
 def main(arguments: list[str]) -> None:
     """Runs the preflight check, waits for a go-ahead line on stdin, and then runs ``zpala <arguments>``.
 
     If stdin closes before that line arrives, the process kills its own process group.
     """
     end_on_signals()
+    printers.append(_print_notice)
     end_programs_with_this_process()
     prepare_import()
     os.environ.setdefault("SDL_NO_SIGNAL_HANDLERS", "1")  # pygame would ignore SIGTERM

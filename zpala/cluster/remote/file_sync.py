@@ -45,7 +45,11 @@ FileChunk = tuple[str, FileInfo, int, bytes]  # a file's name and info, an offse
 
 
 class FileChanged(RunDirectoryError):
-    """A file has changed between being listed and being copied. The error's message is the file's name."""
+    """A file has changed between being listed and being copied."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self.name = name
 
 
 class CopyEndpoint(Protocol):

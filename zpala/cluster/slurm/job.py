@@ -22,6 +22,7 @@ import signal
 import subprocess
 import sys
 import time
+import tomllib
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -33,15 +34,18 @@ from zpala.cluster.slurm.commands import LIMIT_S, Job, RunJobCache, SlurmClient,
 from zpala.cluster.slurm.script import JOB_VARIABLES, BatchScriptSlurmClient
 from zpala.cluster.timeouts import CHECKPOINT_S
 from zpala.errors import FINISHED_CODES, Error, ExitCode, NetworkError, SlurmUnanswered, describe_status
+from zpala.gossip.messages import EndReason
 from zpala.runs.code_snapshot import snapshot_variables
 from zpala.runs.directory import REPLAY_FILE, node_path, unwritable, write_atomically
-from zpala.runs.log_file import FOLLOWED_VARIABLE, FORMATTER, parse_log_line
+from zpala.runs.log_file import FOLLOWED_VARIABLE, LogLine, format_log_line, parse_log_line
 from zpala.runs.log_tailing import GrowingFile
+from zpala.runs.process_status import read_process_facts
 from zpala.runs.rendezvous import VISIBLE_S, Rendezvous, RendezvousEntry, node_name, written_by_owner
 from zpala.system.output_rate_limit import limit_output
 from zpala.system.signals import ending_signals
 from zpala.system.slurm_allocation import allocated_bytes
 from zpala.system.stdio import print_error
+from zpala.transport.rank_claim import is_port_taken
 
 MOVES_MAX = 8  # maximum number of consecutive moves to another machine because the port is in use
 STARTS = "starts the node on"  # Each start of the node puts these words into the job's output.
@@ -64,6 +68,7 @@ class JobRestartState(BaseModel):
     memory_mb: int = 0  # the job's memory, or 0 if Slurm hasn't told it
     is_stopped: bool = False  # ``zpala stop`` has ended the job.
     last_end: str = ""  # the way in which the last start has ended
+    lacked_memory: bool = False  # whether the last start has ended at the node's memory limit
     exit_code: int | None = None  # the job's exit status, once it has ended permanently
     problem: str = ""  # the reason why the job has ended before the end of the run, with advice
 
@@ -86,7 +91,7 @@ def memory_advice(history: JobRestartState) -> str:
 
 def _describe_failures(history: JobRestartState) -> str:
     end = history.last_end or "has lost its machine"
-    advice = f" {memory_advice(history)}" if "out of memory" in end or "memory limit" in end else ""
+    advice = f" {memory_advice(history)}" if history.lacked_memory else ""
     return (
         f"{RESTARTS_MAX + 1} starts in a row have added no env_steps, or crashed within "
         f"{STABLE_S / 60:g} minutes. The last one {end}.{advice}"
@@ -178,9 +183,11 @@ class JobSupervisor:
             history.furthest = furthest
             history.crashed_after_s = None
             history.last_end = ""
+            history.lacked_memory = False
             self._save()
             logs = [GrowingFile(job_file(self._run, self._rank, ".out")), GrowingFile(self._node / "log.txt")]
             started_at = time.monotonic()
+            earlier_facts = read_process_facts(self._node)
             exit_code = self._run_node(variables)
             if exit_code == ExitCode.DUPLICATE:  # The files belong to a newer job now.
                 return exit_code
@@ -188,7 +195,7 @@ class JobSupervisor:
             listing = self._rendezvous.listing()
             if listing.is_finished() and exit_code not in FINAL_CODES:
                 return self._finish(exit_code if exit_code in FINISHED_CODES else ExitCode.FINISHED)
-            if exit_code == ExitCode.NETWORK and os.strerror(errno.EADDRINUSE) in end:
+            if exit_code == ExitCode.NETWORK and self._is_port_taken():
                 if history.moves < MOVES_MAX:
                     return self._move(f"The node {end}.")
                 return self._end(exit_code, f"{end}. With --exclusive in --slurm, each job has its own machine.")
@@ -199,6 +206,8 @@ class JobSupervisor:
                 return self._end(exit_code, f"{end}.")
             if exit_code == ExitCode.USAGE:
                 return self._give_up(exit_code, f"{end}.")
+            if (facts := read_process_facts(self._node)) and facts != earlier_facts:
+                history.lacked_memory = facts.reason is EndReason.MEMORY
             self._record_crash(end, time.monotonic() - started_at)
         return self._requeue() if self._comes_back else self._end(ExitCode.STOPPED, self._problem)
 
@@ -221,6 +230,10 @@ class JobSupervisor:
         with suppress(Error):
             self._slurm.exclude_machine(self._id, self._machine)
         return status
+
+    def _is_port_taken(self) -> bool:
+        node = tomllib.loads((self._run / "config.toml").read_text(encoding="utf-8")).get("node", {})
+        return is_port_taken(node.get("listen"), node.get("probe_port"))
 
     def _is_own(self, entry: RendezvousEntry) -> bool:
         return (entry.job, entry.restarts) == (self._id, self._restarts)
@@ -380,7 +393,7 @@ class JobSupervisor:
 
     def _say(self, text: str, level: int = logging.INFO) -> None:
         """Prints a line into the job's output, in the format of log.txt."""
-        print_error(FORMATTER.format(logging.LogRecord("zpala", level, "", 0, text, None, None)))
+        print_error(format_log_line(LogLine(level, text)))
 
 
 def main(run: str, rank: str, checkpoint_s: str, *exported: str) -> int:

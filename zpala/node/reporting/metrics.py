@@ -383,7 +383,7 @@ def gossip_row(connection: GossipConnection, elapsed_s: float, cluster_env_steps
         "gossip/repairs": view.verdict.repairs,
         "gossip/averaged": view.averaged,
         "gossip/live": view.neighbours_live,
-        "gossip/unmet": ", ".join(str(rank) for rank in view.unmet),
+        "gossip/unmet": list(view.unmet),
         "gossip/absent": ", ".join(str(absence.rank) for absence in view.absences),
         "gossip/staleness_wait_s": round(staleness_limit.waited_s, 3),
         "gossip/staleness_wait_fraction": round(staleness_limit.waited_s / max(elapsed_s, 1e-9), 5),

@@ -56,7 +56,7 @@ from zpala.runs.manifest import make_manifest
 from zpala.system.cgroups import reserved_cores
 from zpala.system.child_process import stop_fork_server
 from zpala.system.device_choice import choose_device
-from zpala.system.logging_setup import DETAIL
+from zpala.system.logging_setup import DETAIL, Topic
 from zpala.system.memory import MemoryLimitCheck, free_bytes, total_bytes
 from zpala.system.process_count import initial_process_count
 from zpala.system.process_tuning import prepare_process, share_of_cores
@@ -204,14 +204,15 @@ class NodeSetup:
         advice: list[str] = []
         if self._is_first_here and read_facts(self.run).launcher is not LaunchMethod.LOCAL:  # That launcher prints it.
             plan, *advice = self._describe_plan()
-            _log.info("%s", plan)
+            _log.info("%s", plan, extra={"topic": Topic.PLAN})
         if self._device_choice.has_failed:
             _log.warning("training on the CPU, because %s", self._device_choice.why_no_gpu)
         notes = [*advice, *self._notes()]
         shown = TERMINAL_NOTES if is_first_start else 0
-        for line in notes[:shown]:
-            _log.info("%s", line)
-        for line in [*notes[shown:], *self._details()]:
+        for number, line in enumerate(notes):
+            topic = {"topic": Topic.PLAN if line in advice else None}
+            _log.info("%s", line, extra=topic if number < shown else topic | DETAIL)
+        for line in self._details():
             _log.info("%s", line, extra=DETAIL)
         # ``zpala launch`` gives its nodes names and keys, and they inherit variables that are not about them.
         if requested.node.name is None or not self.peers.hosts.keyed:

@@ -12,7 +12,7 @@ from zpala.node.setup.machine_plan import (
     nodes_for_budget,
 )
 
-PLAN_PREFIX = "plan: "  # ``zpala launch`` shows the log lines of its nodes that begin like this.
+PLAN_PREFIX = "plan: "
 TIMES = " \N{MULTIPLICATION SIGN} "
 
 
