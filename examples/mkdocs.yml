@@ -95,6 +95,7 @@ nav:
       - reference/settings.md
       - reference/presets.md
       - reference/studies.md
+      - reference/plan.md
       - reference/metrics.md
       - reference/exit-statuses.md
       - reference/environments.md

@@ -31,7 +31,7 @@ def tables() -> dict[str, dict[str, str]]:
             "race": race.table(data("race")),
             "atari-3": atari_games.atari_3_table(data("atari-scores")),
             "further-games": atari_games.further_table(data("atari-scores")),
-            "speed-up": scaling.gain_table(data("scaling")),
+            "speed-up": scaling.table(data("scaling")),
             "peers": peers.table(data("peers")),
         },
         "papers.md": {
@@ -60,7 +60,6 @@ def main() -> None:
     race.draw(data("race"), RESULTS / "race.png")
     same_run.draw(data("same-run"), "film", RESULTS / "film-returns.png")
     many_simulators.draw(data("many-simulators"), "film", RESULTS / "many-simulators.png")
-    scaling.draw(data("scaling"), RESULTS / "scaling.png")
 
 
 if __name__ == "__main__":

@@ -12,7 +12,6 @@ from tests.benchmarks.results import Result, commits, markdown_table, median_and
 ATARI_RESULTS = {
     ("paac", "Pong"): "optimal after 15 million",
     ("a2c-atari", "Breakout"): "280 after 10 million",
-    ("pala", "Pong"): "PAAC: optimal after 15 million",
 }
 # The means and standard deviations of ppo_continuous_action.py: https://docs.cleanrl.dev/rl-algorithms/ppo/
 CLEANRL_RETURNS = {"Hopper": "2,383 ± 272", "Walker2d": "2,288 ± 572", "HalfCheetah": "1,443 ± 46"}

@@ -22,7 +22,3 @@ def draw_band(axes: Axes, curves: Sequence[Sequence[Sequence[float]]], colour: s
     axes.fill_between(grid, values.min(axis=0), values.max(axis=0), color=colour, alpha=0.2, linewidth=0)
     axes.grid(visible=True, linewidth=0.5, alpha=0.4)
     axes.spines[["top", "right"]].set_visible(False)
-
-
-def count_runs(count: int) -> str:
-    return "1 run" if count == 1 else f"{count} runs"

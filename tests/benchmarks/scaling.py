@@ -1,8 +1,7 @@
 """Measures how much sooner more nodes learn, on a machine with fewer cores than nodes.
 
-    python -m tests.benchmarks.scaling speed-up    # 1, 4 and 16 nodes on three games, and further arms on Breakout
-    python -m tests.benchmarks.scaling sticky      # 1 and 16 nodes on Boxing and Breakout, with sticky actions
-    python -m tests.benchmarks.scaling speed-up --only Breakout-16 --seeds 1 --env-steps 100000
+    python -m tests.benchmarks.scaling    # 1 and 16 nodes on Breakout
+    python -m tests.benchmarks.scaling --game Boxing --nodes 4 --seeds 1 2
 
 First, two nodes are timed with the settings of each arm, on a core each, over a link of limited bandwidth. Only that
 needs Linux with ``unshare`` and ``tc``, and an idle machine. Then all nodes train, with no more exchanges per
@@ -29,11 +28,9 @@ from pathlib import Path
 
 import zpala
 from tests.benchmarks.nodes import LocalNodes, Row
-from tests.benchmarks.pictures import COLOURS, count_runs, draw_band
 from tests.benchmarks.results import (
     Result,
     append_result,
-    commits,
     markdown_table,
     number,
     read_results,
@@ -52,6 +49,7 @@ from zpala.system.global_state import torch_threads
 CALLBACK = Path(__file__).with_name("scaling_callback.py")
 NUM_ENVS = 16
 NUM_STEPS = 5
+LINK_MBIT = 1000
 BASELINE_ENV_STEPS = 600_000
 WARM_UP_UPDATES = 20
 TIMED_ENV_STEPS = 6000  # of each node
@@ -65,38 +63,27 @@ LEARNER = "--preset pala"
 
 @dataclass(frozen=True, slots=True)
 class Arm:
-    """The runs that differ only in their seeds. They end after ``env_steps`` of all nodes, of a longer ``budget``.
-
-    Without ``has_rule``, each node keeps all its games, and the factor of its learning rate is measured.
-    """
+    """The runs that differ only in their seeds. They end after ``env_steps`` of all nodes, of a longer ``budget``."""
 
     game: str
     env: str
     nodes: int
     env_steps: int
     budget: int = 2_500_000
-    has_rule: bool = True
-    link_mbit: int = 1000
     checkpoints: int = 8
 
     @property
     def name(self) -> str:
-        words = [self.game, str(self.nodes)]
-        if not self.has_rule:
-            words.append("without-rule")
-        if self.link_mbit != 1000:
-            words.append(f"{self.link_mbit}mbit")
-        return "-".join(words)
+        return f"{self.game}-{self.nodes}"
 
     @property
     def own_envs(self) -> int:
-        return growing_batch.environments_per_node(NUM_ENVS, self.nodes) if self.has_rule else NUM_ENVS
+        return growing_batch.environments_per_node(NUM_ENVS, self.nodes)
 
-    def options(self, exchanges: float | None, core_claims: str = "") -> list[str]:
+    def options(self, exchanges: float, core_claims: str = "") -> list[str]:
         """Returns the options of this arm's nodes, whose arguments ``Overrides`` describes."""
         arguments = (self.env_steps / self.budget, self.checkpoints, exchanges, core_claims)
-        rule = "growing_batch" if self.has_rule else "true"
-        scaling = (f"algorithm.scale_with_nodes={rule}", f"node.num_envs={self.own_envs}")
+        scaling = ("algorithm.scale_with_nodes=growing_batch", f"node.num_envs={self.own_envs}")
         settings = " ".join(f"--set {setting}" for setting in (*SETTINGS, *scaling))
         callback = f"{CALLBACK}:Overrides({','.join(map(repr, arguments))})"
         run = f"--env {self.env} --workers 0 --total-env-steps {self.budget}"
@@ -105,22 +92,7 @@ class Arm:
 
 def atari(game: str, nodes: int) -> Arm:
     """Returns an arm that has some more env_steps than it should need to reach the return of one node."""
-    return Arm(game, f"{game}NoFrameskip-v4", nodes, int(round(BASELINE_ENV_STEPS * nodes**0.25, -4)))
-
-
-TASKS = {
-    "speed-up": [
-        *(atari(game, nodes) for game in ("Breakout", "Pong", "Seaquest") for nodes in (1, 4, 16)),
-        replace(atari("Breakout", 16), has_rule=False, env_steps=2_400_000),
-        atari("Breakout", 32),
-        replace(atari("Breakout", 16), link_mbit=100),
-    ],
-    "sticky": [
-        replace(atari(game, nodes), game=f"sticky-{game}", env=f"ALE/{game}-v5")
-        for game in ("Boxing", "Breakout")
-        for nodes in (1, 16)
-    ],
-}
+    return Arm(game, f"ALE/{game}-v5", nodes, int(round(BASELINE_ENV_STEPS * nodes**0.25, -4)))
 
 
 # ---- measuring -------------------------------------------------------------------------------------------------------
@@ -139,9 +111,9 @@ def time_pair(arm: Arm) -> Result:
     """Returns the speed and the exchanges of a node, in a run of two with the arm's settings, or alone in its arm."""
     nodes = min(arm.nodes, 2)
     env_steps = nodes * (WARM_UP_UPDATES * arm.own_envs * NUM_STEPS + TIMED_ENV_STEPS)
-    exchanges = exchanges_per_update(arm.nodes) if arm.has_rule else None
+    exchanges = exchanges_per_update(arm.nodes)
     # The two models of an exchange travel one after the other, so one queue for both directions costs no time.
-    link = f"ip link set lo up && tc qdisc add dev lo root tbf rate {arm.link_mbit}mbit burst 70kb latency 1s"
+    link = f"ip link set lo up && tc qdisc add dev lo root tbf rate {LINK_MBIT}mbit burst 70kb latency 1s"
     with tempfile.TemporaryDirectory(prefix="zpala-bench-") as folder:
         options = replace(arm, env_steps=env_steps, checkpoints=0).options(exchanges, folder)
         launch = [
@@ -272,115 +244,44 @@ def env_steps_until(curve: Sequence[Sequence[float]], level: float) -> float:
     return math.inf
 
 
-def speed_ups(results: Sequence[Result], run: Result) -> list[str]:
-    """Returns how many times fewer env_steps per node, and less time, ``run`` needs for one node's last return."""
-    baseline = longest_runs(results, game=run["game"], nodes=1)
-    if not baseline or run["nodes"] == 1:
-        return ["", ""]
-    level = statistics.mean(single["curve"][-1][1] for single in baseline)
-    alone = statistics.median(min(env_steps_until(single["curve"], level), single["env_steps"]) for single in baseline)
-    together = env_steps_until(run["curve"], level)
-    if math.isinf(together):
-        return ["not reached", "not reached"]
-    speed = speed_of(results, run["name"])
-    speed_alone = speed_of(results, baseline[0]["name"])
-    less_time = f"{alone / together * speed / speed_alone:.1f}" if speed and speed_alone else ""
-    return [f"{alone / together:.1f}", less_time]
+def env_steps_to_level(results: Sequence[Result], run: Result) -> float:
+    """Returns the env_steps per node after which ``run`` has the last return of one node, or inf."""
+    level = statistics.mean(single["curve"][-1][1] for single in longest_runs(results, game=run["game"], nodes=1))
+    return env_steps_until(run["curve"], level)
 
 
 def table(results: Sequence[Result]) -> str:
-    """Returns a row for each arm, with the final return and the speed-ups of each seed."""
+    """Returns a row for each run, with the env_steps and the estimated time until one node's last return."""
     rows = []
-    in_order = sorted(select(results, kind="run"), key=lambda run: (run["game"], run["nodes"]))
-    for name in dict.fromkeys(run["name"] for run in in_order):
-        runs = longest_runs(results, name=name)
-        speed = speed_of(results, name)
-        cells = [
-            name,
-            len(runs),
-            f"{runs[0]['env_steps'] // runs[0]['nodes']:,}",
-            f"{statistics.median(run['exchanges_per_update'] for run in runs):.2f}",
-            number(speed) if speed else "",
-        ]
-        seeds = [[number(run["after_final_averaging"][0]), *speed_ups(results, run)] for run in runs]
-        rows.append([*cells, *(", ".join(filter(None, column)) for column in zip(*seeds, strict=True))])
-    headings = ["game and nodes", "seeds", "env_steps per node", "exchanges per update", "env_steps/s per node"]
-    return markdown_table([*headings, "final return", "times fewer env_steps", "times less time"], rows)
-
-
-def gain_table(results: Sequence[Result]) -> str:
-    """Returns a row for each arm with several nodes, with the range of its seeds' speed-ups."""
-
-    def span(cells: Sequence[str]) -> str:
-        reached = sorted((cell for cell in cells if cell != "not reached"), key=float)
-        if not reached:
-            return "not reached"
-        text = " to ".join(dict.fromkeys((reached[0], reached[-1])))
-        return text if len(reached) == len(cells) else f"{text}; {len(cells) - len(reached)} not reached"
-
-    rows = []
-    for _, nodes, name in sorted({(run["game"], run["nodes"], run["name"]) for run in longest_runs(results)}):
-        if nodes > 1:
-            runs = longest_runs(results, name=name)
-            seeds = [speed_ups(results, run) for run in runs]
-            rows.append([name, len(seeds), *map(span, zip(*seeds, strict=True)), commits(runs)])
-    headings = ["game and nodes", "seeds", "times fewer env_steps", "times less time, estimated", "commits"]
+    for run in sorted(longest_runs(results), key=itemgetter("game", "nodes")):
+        env_steps = env_steps_to_level(results, run)
+        speed = speed_of(results, run["name"])
+        cells = ["not reached" if math.isinf(env_steps) else f"{round(env_steps, -3):,.0f}", "", ""]
+        if speed and math.isfinite(env_steps):
+            cells[1:] = [number(speed), f"{env_steps / speed / 60:.1f}"]
+        rows.append([run["game"], run["nodes"], *cells])
+    headings = ["game", "nodes", "env_steps per node", "env_steps/s per node", "minutes, estimated"]
     return markdown_table(headings, rows)
-
-
-def draw(results: Sequence[Result], picture: Path) -> None:
-    """Draws the evaluation returns of 1, 4 and 16 nodes over the env_steps per node, and over the estimated time."""
-    from matplotlib.figure import Figure
-
-    runs = longest_runs(results, has_rule=True, link_mbit=1000)
-    runs = [run for run in runs if run["curve"] and speed_of(results, run["name"])]
-    # The curves of Seaquest rise and fall by as much as they gain, so only the table has that game.
-    games = [game for game in ("Breakout", "Pong") if select(runs, game=game)]
-    if not games:
-        return
-    figure = Figure(figsize=(8.0, 2.5 * len(games)), dpi=100, layout="constrained")
-    grid = figure.subplots(len(games), 2, sharex="col", sharey="row", squeeze=False)
-    for game, (over_steps, over_time) in zip(games, grid, strict=True):
-        for nodes, colour in zip((16, 4, 1), COLOURS, strict=False):
-            seeds = select(runs, game=game, nodes=nodes)
-            speed = speed_of(results, f"{game}-{nodes}")
-            if seeds and speed:
-                label = f"{nodes} node{'' if nodes == 1 else 's'}, {count_runs(len(seeds))}"
-                for axes, env_steps_per_unit in ((over_steps, 1000), (over_time, 60 * speed)):
-                    curves = [[(steps / env_steps_per_unit, mean) for steps, mean, _ in run["curve"]] for run in seeds]
-                    draw_band(axes, curves, colour, label)
-        over_steps.set(ylabel=f"{game}: evaluation return")
-        over_steps.legend(frameon=False, fontsize="small")
-    grid[0, 0].set(title="measured")
-    grid[0, 1].set(title="estimated")
-    grid[-1, 0].set(xlabel="thousand env_steps per node", xlim=(0, None))
-    grid[-1, 1].set(xlabel="estimated minutes, with one core per node", xlim=(0, None))
-    figure.savefig(picture, metadata={"Software": None})
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("task", choices=TASKS)
-    parser.add_argument("--only", nargs="+", metavar="ARM", help="run only these arms, such as Breakout-16")
-    parser.add_argument("--seeds", type=int, nargs="*", default=[1001, 1002], help="without any, it times anew")
+    parser.add_argument("--game", default="Breakout")
+    parser.add_argument("--nodes", type=int, nargs="+", default=[16], help="the numbers to compare with one node")
+    parser.add_argument("--seeds", type=int, nargs="*", default=[2001], help="without any, it times anew")
     parser.add_argument("--env-steps", type=int, help="end each run after N env_steps of all nodes, with its schedule")
     parser.add_argument("--checkpoints", type=int, help="number of evaluated checkpoints of each run")
     parser.add_argument("--episodes", type=int, default=30, help="new episodes that each checkpoint plays")
     parser.add_argument("--runs", type=Path, default=Path("runs"), help="folder of the run directories")
-    parser.add_argument("--data", type=Path, default=Path("scaling.jsonl"), help="the picture is written beside it")
+    parser.add_argument("--data", type=Path, default=Path("scaling.jsonl"))
     options = parser.parse_args(arguments)
-    arms = {arm.name: arm for arm in TASKS[options.task]}
-    if unknown := set(options.only or ()) - arms.keys():
-        parser.error(f"--only {unknown.pop()}: the arms of {options.task} are {', '.join(arms)}")
     changes = {name: value for name in ("env_steps", "checkpoints") if (value := getattr(options, name))}
-    chosen = [replace(arms[name], **changes) for name in options.only or arms]
+    arms = [replace(atari(options.game, nodes), **changes) for nodes in sorted({1, *options.nodes})]
     stored = read_results(options.data)
-    for game in dict.fromkeys(arm.game for arm in chosen if not options.seeds or speed_of(stored, arm.name) is None):
-        time_in_rounds([arm for arm in arms.values() if arm.game == game], options.data)
-    measure(chosen, options.seeds, options.data, options.runs, options.episodes)
-    results = read_results(options.data)
-    print(table(results))
-    draw(results, options.data.with_suffix(".png"))
+    if not options.seeds or any(speed_of(stored, arm.name) is None for arm in arms):
+        time_in_rounds(arms, options.data)
+    measure(arms, options.seeds, options.data, options.runs, options.episodes)
+    print(table(read_results(options.data)))
 
 
 if __name__ == "__main__":

@@ -16,20 +16,19 @@ class Overrides(zpala.Callback):
     Args:
         end: The fraction of the budget at which the run ends. A smaller budget would shorten the schedule, too.
         checkpoints: Number of evenly spaced checkpoints until then.
-        exchanges: The exchanges per update. With None, ``gossip.max_share`` paces them.
+        exchanges: The exchanges per update.
         core_claims: A folder in which each node claims a core for itself, or "" if the nodes share the cores.
     """
 
-    def __init__(self, end: float, checkpoints: int, exchanges: float | None, core_claims: str) -> None:
+    def __init__(self, end: float, checkpoints: int, exchanges: float, core_claims: str) -> None:
         self._end = end
         self._checkpoints = checkpoints
         self._core_claims = core_claims
         self._written = 0
         mock.patch("zpala.node.state.saver.CheckpointSaver.due", self._take_due_checkpoint).start()
-        if exchanges is not None:
-            mock.patch("zpala.node.node.batch_grows", return_value=True).start()
-            # A mock with a return value would record every call.
-            mock.patch("zpala.gossip.partners.exchanges_per_update", lambda nodes: exchanges).start()  # noqa: PT008
+        mock.patch("zpala.node.node.batch_grows", return_value=True).start()
+        # A mock with a return value would record every call.
+        mock.patch("zpala.gossip.partners.exchanges_per_update", lambda nodes: exchanges).start()  # noqa: PT008
 
     def on_run_start(self) -> None:
         if self._core_claims:

@@ -80,37 +80,27 @@ def test_a_run_of_the_scaling_benchmark_evaluates_its_checkpoints(
     assert [env_steps for env_steps, _, _ in run["curve"]] == pytest.approx([2048, 4096], abs=256)
 
 
-def test_the_speed_up_counts_only_the_last_timings_on_an_idle_machine() -> None:
-    run: Result = {"kind": "run", "game": "G", "env_steps": 600}
-    one = run | {"name": "G-1", "nodes": 1, "curve": [[300, 10.0, 0.0], [600, 30.0, 0.0]]}
-    many: Result = run | {"name": "G-16", "nodes": 16, "curve": [[40, 20.0, 0.0], [60, 40.0, 0.0]]}
-    timing: Result = {"kind": "timing", "name": "G-1", "env_steps_per_s": 100.0, "cpu_share": 1.0}
-    results = [one, many, timing, timing | {"name": "G-16", "env_steps_per_s": 10.0, "cpu_share": 0.2}]
-    assert scaling.speed_ups(results, many) == ["12.0", ""]
-    results.append(timing | {"name": "G-16", "env_steps_per_s": 50.0})
-    assert scaling.speed_ups(results, many) == ["12.0", "6.0"]
-    results += [timing | {"name": "G-16", "env_steps_per_s": speed} for speed in (25.0, 90.0, 20.0)]
-    assert scaling.speed_ups(results, many) == ["12.0", "3.0"]
-    assert scaling.speed_ups(results, many | {"curve": many["curve"][:1]}) == ["not reached", "not reached"]
+def test_a_speed_counts_only_the_last_timings_on_an_idle_machine() -> None:
+    timing: Result = {"kind": "timing", "name": "G-16", "cpu_share": 1.0}
+    results = [timing | {"env_steps_per_s": 10.0, "cpu_share": 0.2}]
+    assert scaling.speed_of(results, "G-16") is None
+    results.append(timing | {"env_steps_per_s": 50.0})
+    assert scaling.speed_of(results, "G-16") == 50.0
+    results += [timing | {"env_steps_per_s": speed} for speed in (25.0, 90.0, 20.0)]
+    assert scaling.speed_of(results, "G-16") == 25.0
 
 
 def test_a_seed_that_stays_below_one_node_does_not_hide_the_other_seed() -> None:
     def run(nodes: int, env_steps: int, last: float) -> Result:
-        arm = {"kind": "run", "game": "G", "name": f"G-{nodes}", "commit": "c", "nodes": nodes, "env_steps": 800}
-        curve = [[0, 0.0, 0.0], [env_steps, last, 0.0]]
-        return arm | {"exchanges_per_update": 1.0, "curve": curve, "after_final_averaging": [last, 0.0]}
+        arm = {"kind": "run", "game": "G", "name": f"G-{nodes}", "nodes": nodes, "env_steps": 800_000}
+        return arm | {"curve": [[0, 0.0, 0.0], [env_steps, last, 0.0]]}
 
-    # The level is 30. The single nodes count with 800 and 600 env_steps, and the first seed of 16 nodes needs 25.
-    results = [run(1, 800, 20.0), run(1, 800, 40.0), run(16, 50, 60.0), run(16, 50, 29.0)]
-    for name, speed in (("G-1", 100.0), ("G-16", 50.0)):
-        results.append({"kind": "timing", "name": name, "env_steps_per_s": speed, "cpu_share": 1.0})
+    timing = {"kind": "timing", "name": "G-16", "env_steps_per_s": 50.0, "cpu_share": 1.0}
+    results = [run(1, 800_000, 30.0), run(16, 60_000, 60.0), run(16, 60_000, 29.0), timing]
     assert scaling.table(results).splitlines()[-2:] == [
-        "| G-1 | 2 | 800 | 1.00 | 100 | 20, 40 |  |  |",
-        "| G-16 | 2 | 50 | 1.00 | 50 | 60, 29 | 28.0, not reached | 14.0, not reached |",
+        "| G | 16 | 30,000 | 50 | 10.0 |",
+        "| G | 16 | not reached |  |  |",
     ]
-    results.append(run(16, 50, 30.0))
-    last_row = "| G-16 | 3 | 14.0 to 28.0; 1 not reached | 7.0 to 14.0; 1 not reached | c |"
-    assert scaling.gain_table(results).splitlines()[2:] == [last_row]
 
 
 def test_no_run_starts_from_a_timing_beside_another_load(tmp_path: Path) -> None:

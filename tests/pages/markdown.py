@@ -16,6 +16,12 @@ MANUAL = {
 }
 
 
+def anchors(page: str) -> set[str]:
+    """The names by which the code host links to headings."""
+    headings = re.findall(r"^#+ (.+)$", re.sub(r"^```.*?^```", "", page, flags=re.DOTALL | re.MULTILINE), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
 def blocks(page: str, language: str = "") -> list[str]:
     """Returns the page's code blocks in ``language``. Blocks of commands have no language."""
     return [text for block_language, text in _BLOCK.findall(page) if block_language == language]

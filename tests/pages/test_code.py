@@ -107,9 +107,10 @@ def test_the_readme_needs_no_checkout(processes: Processes, tmp_path: Path) -> N
         if match := FILE_NAME.match(block):
             (tmp_path / match[1]).write_text(block)
     lines = [line for line in block_commands(PAGES["README.md"]) if line.startswith("zpala") and "--peers" not in line]
-    train, evaluate, plot, ten_minutes, study, _, own_environment = lines
+    train, evaluate, plot, in_steps, study, _, own_environment = lines
     # Two games end within 1,000 env_steps, so that there is a curve to draw.
-    for line in (f"{train} -n 1 --num-envs 2", evaluate, plot, ten_minutes, f"{study} --dry-run", own_environment):
+    train += " --time none -n 1 --num-envs 2"
+    for line in (train, evaluate, plot, in_steps, f"{study} --dry-run", own_environment):
         run(processes, line)
 
 

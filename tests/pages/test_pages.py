@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 import zpala
 from tests.environments.pools import environment_spec
-from tests.pages.markdown import DOCS, MANUAL, PAGES, ROOT, blocks, commands
+from tests.pages.markdown import DOCS, MANUAL, PAGES, ROOT, anchors, blocks, commands
 from tests.pages.reference import GENERATORS, page
 from tests.rl.rollouts import network_of
 from zpala.cli.commands import app
@@ -34,12 +34,6 @@ def source_strings() -> str:
     trees = [ast.parse(path.read_text(encoding="utf-8")) for path in (ROOT / "zpala").rglob("*.py")]
     constants = [node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant)]
     return "\n".join(constant for constant in constants if isinstance(constant, str))
-
-
-def anchors(page: str) -> set[str]:
-    """The names by which the code host links to headings."""
-    headings = re.findall(r"^#+ (.+)$", re.sub(r"^```.*?^```", "", page, flags=re.DOTALL | re.MULTILINE), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -168,12 +162,11 @@ def test_the_examples_are_valid_run_files(name: str) -> None:
     assert config.preset in preset_names()
 
 
-def test_the_readme_gives_the_equivalent_of_its_run_file() -> None:
-    (command,) = re.findall(r"^zpala launch (--env ALE/Breakout-v5 --total-env-steps .*)$", PAGES["README.md"], re.M)
-    (option,) = re.findall(r"With `(--env-arg [^`]+)`, the command equals", PAGES["README.md"])
+def test_the_guide_gives_the_equivalent_of_a_run_file() -> None:
+    (command,) = [line for line in commands(MANUAL["guides/run-files.md"]) if "repeat_action_probability" in line]
     shown = [
         CliRunner().invoke(app, ["config", "show", *words])
-        for words in ([*command.split(), *option.split()], [str(ROOT / "examples/breakout.toml")])
+        for words in (command.split()[2:], [str(ROOT / "examples/breakout.toml")])
     ]
     assert [result.exit_code for result in shown] == [0, 0]
     from_options, from_file = (tomllib.loads(result.stdout) for result in shown)

@@ -1,4 +1,4 @@
-"""The figures in the sentences of the README and the results are those of the data, and name their commits."""
+"""The numbers in the README and the results are those of the data. The words around them are free to change."""
 
 import math
 import re
@@ -6,27 +6,45 @@ from statistics import fmean
 
 from tests.benchmarks import atari_games, pages, scaling
 from tests.benchmarks.race import report as race
-from tests.benchmarks.results import commits, select
+from tests.benchmarks.race.contestants import CONTESTANTS
+from tests.benchmarks.results import Result, select
 from tests.benchmarks.stand_ins import ENV_STEPS_PER_S
-from tests.pages.markdown import MANUAL, PAGES
+from tests.pages.markdown import MANUAL, PAGES, anchors
 
 README = PAGES["README.md"]
-RESULTS = MANUAL["results/README.md"]
 
 
-def row_of_readme(figure: str) -> str:
-    (row,) = [line for line in README.splitlines() if figure in line]
-    return row
+def numbers(text: str) -> set[str]:
+    """Returns the numbers that stand alone in ``text``, without those in names and commits."""
+    return set(re.findall(r"(?<![\w.,-])\d[\d,]*(?:\.\d+)?(?<!,)(?![\w-]|[.,]\d)", text))
+
+
+def section(data: str, position: int = 0) -> str:
+    """Returns a section of the results that links to the file ``data``. ``position`` chooses among several."""
+    parts = [
+        part for name, page in MANUAL.items() if name.startswith("results/") for part in re.split("(?m)^(?=## )", page)
+    ]
+    return [part for part in parts if f"]({data}.jsonl)" in part][position]
+
+
+def summary_in_readme(result: str) -> str:
+    """Returns the README's line that links to the section ``result``."""
+    (anchor,) = anchors(result)
+    (line,) = [line for line in README.splitlines() if f"#{anchor})" in line]
+    return line
+
+
+def mean_and_error(run: Result) -> set[str]:
+    return {f"{fmean(run['sampled']):,.0f}", f"{race.standard_error(run['sampled']):,.0f}"}
 
 
 def test_the_time_and_the_speeds_on_a_gpu() -> None:
     runs = pages.data("gpu")
-    emulators, pong, cpu = (select(runs, part=part)[0] for part in ("emulators", "pong", "cpu"))
-    row = row_of_readme(f"learns Pong in {pong['reached_s']:.0f} s")
-    assert f"{pong['sps'] / cpu['sps']:.1f} times the steps" in row
-    assert row.endswith(f"| {pong['commit']} |")
-    assert f"{pong['sps'] / emulators['sps']:.2f} of its emulators' rate" in RESULTS
-    assert all(f" {run['sps']:,} " in RESULTS for run in runs)
+    emulators, pong = (select(runs, part=part)[0] for part in ("emulators", "pong"))
+    seconds = f"{pong['reached_s']:.0f}"
+    assert seconds in numbers(summary_in_readme(section("gpu")))
+    assert {seconds, *(f"{run['sps']:,}" for run in runs)} <= numbers(section("gpu"))
+    assert f"{pong['sps'] / emulators['sps']:.2f}" in numbers(section("stand-ins"))
 
 
 def test_the_speeds_with_stand_ins():
@@ -43,12 +61,18 @@ def test_the_returns_of_other_networks():
         assert f"| `{run['options']}` | {run['budget']:,} | {returns} |" in MANUAL["results/runtime.md"]
 
 
-def test_the_lead_in_the_race() -> None:
-    results = pages.data("race")
-    for game in race.games_of(results):
-        share = f"{100 * race.mean_of_zpala(results, game) / race.best_peer_return(results, game):.0f} % on {game}"
-        assert row_of_readme(share).endswith(f"| {commits(select(results, contestant='zpala'))} |")
-        assert share in RESULTS
+def test_the_scores_of_the_race() -> None:
+    runs = select(pages.data("race"), kind="run")
+    rows = [line for line in README.splitlines() if line.startswith("|")]
+    names = {contestant.title: name for name, contestant in CONTESTANTS.items()}
+    shown = {name: row for row in rows for title, name in names.items() if row.lstrip("|* ").startswith(title)}
+    assert {"zpala"} < shown.keys()
+    for name, row in shown.items():
+        breakout, kung_fu = (
+            fmean(fmean(run["evaluation"]) for run in select(runs, contestant=name, game=game))
+            for game in ("Breakout", "KungFuMaster")
+        )
+        assert {f"{breakout:.1f}", f"{kung_fu:,.0f}"} <= numbers(row), name
 
 
 def test_the_atari_3_scores() -> None:
@@ -56,55 +80,53 @@ def test_the_atari_3_scores() -> None:
 
     def scores_of(runs):
         learners = atari_games.atari_3_learners(runs)
-        return {name: round(atari_games.atari_3_percent(returns)) for name, returns in learners.items()}
+        return {name: f"{atari_games.atari_3_percent(returns):.0f}" for name, returns in learners.items()}
 
     scores = scores_of(runs)
-    assert row_of_readme(f"is {scores['zpala']} % of human play").endswith(f"| {commits(runs)} |")
-    for network, ending in (("standard", ""), ("large", ", large network")):
-        published = [str(scores[learner + ending]) for learner in ("PPO", "simplified Rainbow", "IQN")]
-        assert re.findall(r"(\d+) %", row_of_readme(f"| {network} |")) == published
-    assert f"at most {math.ceil(max(run['cpu_s'] for run in runs) / 60)} minutes of one core" in RESULTS
-    first, second = (scores_of(select(runs, seed=seed))["zpala"] for seed in sorted({run["seed"] for run in runs}))
-    assert f"The two seeds have {first} and {second} %" in RESULTS
+    percentages = re.findall(r"(\d+) %", summary_in_readme(section("atari-scores")))
+    assert percentages == [scores[name] for name in ("zpala", "PPO", "IQN", "IQN, large network")]
+    seeds = {scores_of(select(runs, seed=run["seed"]))["zpala"] for run in runs}
+    minutes = str(math.ceil(max(run["cpu_s"] for run in runs) / 60))
+    assert {minutes, *seeds} <= numbers(section("atari-scores"))
 
 
-def test_the_further_games_that_ppo_wins() -> None:
+def test_the_number_of_further_games_that_ppo_wins() -> None:
     runs = atari_games.runs_by_game(pages.data("atari-scores"), atari_games.FURTHER)
     ppo = atari_games.published_returns(atari_games.FURTHER.env_steps)["PPO"]
     lost = [game for game in runs if atari_games.mean_return(runs[game], "sampled") < ppo[game]]
-    assert f"**is behind on {', '.join(lost[:-1])} and {lost[-1]}**" in RESULTS
-    count, total = (["no", "one", "two", "three", "four", "five", "six"][len(games)] for games in (lost, runs))
-    assert f"On {total} random games, [PPO wins {count}]" in README
+    result = section("atari-scores", 1)
+    assert {str(len(lost)), str(len(runs))} <= numbers(result) & numbers(summary_in_readme(result))
 
 
 def test_the_gain_of_more_nodes() -> None:
     results = pages.data("scaling")
-    (run,) = scaling.longest_runs(results, name="sticky-Breakout-16")
-    fewer_env_steps, less_time = scaling.speed_ups(results, run)
-    assert row_of_readme(f"{fewer_env_steps} times fewer steps each").endswith(f"| {run['commit']} |")
-    assert f"{fewer_env_steps} times fewer env_steps each. That is an **estimated** {less_time} times less" in RESULTS
+    one, many = (select(results, kind="run", nodes=nodes)[0] for nodes in (1, 16))
+    env_steps = [scaling.env_steps_to_level(results, run) for run in (one, many)]
+    minutes = [
+        steps / scaling.speed_of(results, run["name"]) / 60 for steps, run in zip(env_steps, (one, many), strict=True)
+    ]
+    level = f"{one['curve'][-1][1]:.0f}"
+    assert {level, *(f"{slow / fast:.1f}" for slow, fast in (env_steps, minutes))} <= numbers(section("scaling"))
+    assert {level, *(f"{value:.1f}" for value in minutes)} <= numbers(summary_in_readme(section("scaling")))
 
 
 def test_the_returns_of_the_planned_nodes():
-    for run in pages.data("budgets"):
-        error = race.standard_error(run["sampled"])
-        assert f"| {run['nodes']}, as planned | {fmean(run['sampled']):,.0f} ± {error:,.0f} |" in RESULTS
+    (one_node,) = select(pages.data("many-games"), game="Breakout", settings=[])
+    for run in (one_node, *pages.data("budgets")):
+        assert mean_and_error(run) <= numbers(section("budgets"))
 
 
 def test_the_suspicions_of_healthy_nodes() -> None:
     runs = [run for run in pages.data("bad-nodes") if run["arm"].split(":")[1] in ("none", "events")]
     assert not any(run["outvoted"] or run["repairs"] for run in runs)
-    assert f"None was ended or repaired in {len(runs)} runs" in MANUAL["results/runtime.md"]
-    assert f"There were {sum(run['suspicions'] for run in runs)} *suspicions*" in MANUAL["results/runtime.md"]
+    sentences = re.sub(r"(?m)^\|.*", "", section("bad-nodes"))
+    assert {str(len(runs)), str(sum(run["suspicions"] for run in runs))} <= numbers(sentences)
 
 
-def test_the_speeds_beside_rllib() -> None:
+def test_the_speed_after_two_machines_have_died() -> None:
     (ours,) = select(pages.data("peers"), trainer="zpala", machines=8)
-    (rllib,) = select(pages.data("peers"), trainer="rllib", machines=8)
-    assert f"{ours['env_steps_per_s'] / rllib['env_steps_per_s']:.1f} times as fast as RLlib's" in RESULTS
-    kept = f"{100 * ours['first_killed']['env_steps_per_s'] / ours['env_steps_per_s']:.0f} % of its speed"
-    assert row_of_readme(kept).endswith(f"| {ours['commit']} |")
-    assert kept in RESULTS
+    kept = f"{100 * ours['first_killed']['env_steps_per_s'] / ours['env_steps_per_s']:.0f}"
+    assert kept in numbers(section("peers")) & numbers(summary_in_readme(section("peers")))
 
 
 def test_the_commits_after_a_link_to_data_are_those_of_the_data() -> None:

@@ -189,10 +189,9 @@ def table(results: Sequence[Result]) -> str:
         for run in select(results, task=task, trainer=trainer):
             phases = (run, run.get("last_killed"), run.get("first_killed"))
             speeds = [f"{phase['env_steps_per_s']:.0f}" if phase else "" for phase in phases]
-            costs = [f"{run[key]:,.0f}" for key in ("first_step_s", "memory_mb")]
-            rows.append([f"`{task}`", NAMES[trainer], run["machines"], *speeds, *costs, run["commit"]])
-    headings = ["task", "library", "machines", "env_steps/s", "last machine killed", "first one, too"]
-    return markdown_table([*headings, "start, s", "memory, MB", "commit"], rows)
+            rows.append([f"`{task}`", NAMES[trainer], run["machines"], *speeds, run["commit"]])
+    headings = ["task", "library", "machines", "env_steps/s", "without the last machine", "without the first, too"]
+    return markdown_table([*headings, "commit"], rows)
 
 
 def main() -> None:
