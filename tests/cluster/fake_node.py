@@ -83,7 +83,7 @@ def follow_plan(plan: int | str, directory: NodeDirectory, metrics: MetricsLog) 
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # The launcher would stop the slower one.
             # The launcher takes a row that comes before it has seen the start for one of an earlier process.
             wait_until((run.parent / f"{name}.seen").exists)
-            metrics.log({**row, "gossip/unmet": [1] if name == "n0" else [0]})
+            metrics.log({**row, "gossip/unmet": "1" if name == "n0" else "0"})
             directory.record(reason=EndReason.BUDGET)
         case "killed" | "killed once" | "killed, then late":
             with (run / f"{name}.starts").open("a") as starts:

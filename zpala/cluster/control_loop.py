@@ -8,7 +8,7 @@ import logging
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -44,6 +44,7 @@ from zpala.gossip.hosts import labels_of
 from zpala.runs.directory import STOP_REQUEST, node_path
 from zpala.runs.log_file import parse_log_line
 from zpala.runs.log_tailing import NodeLogTailer
+from zpala.runs.metrics_log import UNMET, decode_ranks
 from zpala.runs.process_status import read_process_facts
 from zpala.runs.progress import DisplayState
 from zpala.system.signals import SAME_SIGNAL_S, ending_signals, exit_status_after, signal_name
@@ -175,7 +176,7 @@ class ControlLoop:
             self._display.take_row(name, row, outdated=outdated)
             logged = row.get("cluster_env_steps")
             cluster_env_steps = logged if isinstance(logged, int) else 0  # Another machine's rows are untrusted.
-            node = after_row(node, _unmet_ranks(row), time.monotonic(), cluster_env_steps)
+            node = after_row(node, decode_ranks(row.get(UNMET)), time.monotonic(), cluster_env_steps)
         shown.state = replace(node.last, phase=shown.phase).state
         if node.busy and shown.state is DisplayState.NOT_STARTED:
             shown.state = DisplayState.STARTING
@@ -207,14 +208,6 @@ class ControlLoop:
 
     def _labels(self, ranks: Sequence[int], prefix: str) -> str:
         return prefix + labels_of([self._backends[rank].host for rank in ranks]) if ranks else ""
-
-
-def _unmet_ranks(row: Mapping[str, object]) -> frozenset[int]:
-    """Returns the ranks that a node has never heard of, according to an untrusted ``row`` of its metrics."""
-    ranks = row.get("gossip/unmet")
-    if not isinstance(ranks, list):
-        return frozenset()
-    return frozenset(rank for rank in ranks if isinstance(rank, int) and rank >= 0)
 
 
 @contextmanager

@@ -24,6 +24,7 @@ EVAL = "eval/"  # names with this prefix are only in the one row that reports an
 EVAL_RETURN = "eval/return"
 EVAL_CRASHED = "eval/crashed_share"
 CONTROLLER_METRICS = "controller/"  # prefix of the controller's metrics; EVAL follows it with run.eval_args
+UNMET = "gossip/unmet"  # the ranks that a node has never heard of, from ``encode_ranks``
 EVAL_ENV_STEPS = "eval/cluster_env_steps"  # the env_steps at which the model was copied
 # The metrics for the mean return and the share of crashed episodes. All output calls the run-wide mean "the
 # training return".
@@ -152,6 +153,20 @@ def is_number(value: object) -> TypeGuard[float]:
 def numbers_of(row: Row) -> dict[str, float]:
     """Returns the metrics of ``row`` that are numbers, without NaN and absurdly large ones."""
     return {name: value for name, value in row.items() if is_number(value)}
+
+
+def encode_ranks(ranks: Iterable[int]) -> str:
+    """Returns ``ranks`` as the value of a metric. A list would keep a column of metrics from being an array."""
+    return ", ".join(map(str, ranks))
+
+
+def decode_ranks(value: object) -> frozenset[int]:
+    """Returns the ranks that ``encode_ranks`` has written, or none if the untrusted ``value`` is anything else."""
+    try:
+        ranks = frozenset(map(int, str(value).split(",")))
+    except ValueError:
+        return frozenset()
+    return ranks if min(ranks) >= 0 else frozenset()
 
 
 def format_number(row: Row, key: str, form: str = ",.0f") -> str:

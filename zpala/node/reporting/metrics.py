@@ -21,6 +21,7 @@ from zpala.gossip.messages import EpisodeMeans, MetricMean
 from zpala.node.reporting.learning_check import LearningCheck
 from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.rollout import Rollout
+from zpala.runs.metrics_log import UNMET, encode_ranks
 from zpala.system.memory import used_bytes
 
 EPISODES = 100  # returns are means over the last 100 finished episodes
@@ -383,7 +384,7 @@ def gossip_row(connection: GossipConnection, elapsed_s: float, cluster_env_steps
         "gossip/repairs": view.verdict.repairs,
         "gossip/averaged": view.averaged,
         "gossip/live": view.neighbours_live,
-        "gossip/unmet": list(view.unmet),
+        UNMET: encode_ranks(view.unmet),
         "gossip/absent": ", ".join(str(absence.rank) for absence in view.absences),
         "gossip/staleness_wait_s": round(staleness_limit.waited_s, 3),
         "gossip/staleness_wait_fraction": round(staleness_limit.waited_s / max(elapsed_s, 1e-9), 5),
