@@ -36,7 +36,7 @@ from zpala.system.process_count import process_count
 from zpala.system.threads import ThreadErrorCollector
 from zpala.transport.keys import secret_keys
 from zpala.transport.peers_option import SLURM, read_hosts
-from zpala.transport.rank_claim import RankClaim, claim_rank
+from zpala.transport.rank_claim import PortInUse, RankClaim, claim_rank
 from zpala.transport.token import find_token
 from zpala.transport.topology_files import load_topology
 
@@ -326,7 +326,7 @@ def _named_as_arguments() -> Iterator[None]:
         text = str(error)
         for option, argument in _ARGUMENTS.items():
             text = text.replace(option, argument)
-        if _listeners and "in use" in text:
+        if _listeners and isinstance(error, PortInUse):
             text += " This process has an open Gossip object: call its close()."
         raise type(error)(text) from None
 

@@ -80,8 +80,8 @@ class GrowingBatchScaling:
     """Sets the learning rate's multiplier by the live nodes and the exchanges per update, and warns if those are few.
 
     This node has the fraction ``environment_share`` of ``num_envs``. The gradient clipping threshold is the configured
-    ``max_grad_norm`` times the number of live nodes. While the node has peers, its optimiser delays its steps. If an
-    update has several optimiser steps, each counts as one update here.
+    ``max_grad_norm`` times the number of live nodes. While the node has peers, its optimiser delays or holds its steps.
+    If an update has several optimiser steps, each counts as one update here.
     """
 
     def __init__(self, algorithm: Algorithm, environment_share: float) -> None:
