@@ -67,6 +67,12 @@ def test_a_package_on_the_path_is_the_users_unless_it_is_installed(
     assert source_files(["library:Maze-v0"]) == {"maze.py": project / "maze.py"}
 
 
+def test_a_library_that_pip_has_put_into_a_folder_is_not_the_users(project: Path) -> None:
+    (project / "sim-1.0.dist-info").mkdir()
+    (project / "sim-1.0.dist-info/RECORD").write_text("".join(f"{name},,\n" for name in PROJECT if "sim/" in name))
+    assert sorted(source_files([f"{project}/entry.py:make"])) == sorted(name for name in PROJECT if "sim/" not in name)
+
+
 def test_the_files_are_the_same_whether_or_not_the_environment_is_created_here(project: Path) -> None:
     """A node with workers doesn't create it, and was refused by a node without workers."""
     for module in ("imported_early", "imported_late"):

@@ -6,7 +6,9 @@ Spawned processes find the file when they unpickle its objects, because they inh
 which contains the file's folder. A folder with an ``__init__.py`` is a package, so relative imports work.
 """
 
+import csv
 import errno
+import functools
 import hashlib
 import importlib
 import logging
@@ -112,7 +114,20 @@ def belongs_to_user(path: Path) -> bool:
     if {"site-packages", "dist-packages"} & set(path.parts):
         return False
     resolved = path.resolve()
-    return not any(resolved.is_relative_to(folder) for folder in _NON_USER_FOLDERS)
+    return not any(
+        folder in _NON_USER_FOLDERS or str(resolved) in _installed_in(folder)
+        for folder in (resolved, *resolved.parents)
+    )
+
+
+@functools.cache
+def _installed_in(folder: Path) -> frozenset[str]:
+    """Returns the paths of the files that an installer has put into ``folder``, as ``pip install --target`` does."""
+    paths: set[str] = set()
+    for record in folder.glob("*.dist-info/RECORD"):
+        with suppress(OSError, ValueError, csv.Error), record.open(encoding="utf-8", newline="") as rows:
+            paths.update(os.path.join(folder, row[0]) for row in csv.reader(rows) if row)
+    return frozenset(paths)
 
 
 def script_attribute(name: str) -> Any:

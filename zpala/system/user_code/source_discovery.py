@@ -31,6 +31,8 @@ from zpala.system.user_code.references import CodeReference
 _ENTRY_POINT = re.compile(r"[\w.]+:[\w./-]+")
 _ENV_ID = re.compile(rb"""["':]([\w./-]+-v\d+)["']""")
 _NEVER_TRUE_IN_A_RUN = ("__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_CHECKING")
+# A command asks for the same files several times, in the same order. So a cache that lacks room for one would miss all.
+_CACHED_FILES = 16_384
 
 
 class _Source(NamedTuple):
@@ -48,18 +50,25 @@ def source_files(names: Iterable[str]) -> dict[str, Path]:
     """
     files: dict[str, Path] = {}
     waiting = deque(source for name in names for source in _named(CodeReference.parse(name)))
+    visited: set[Path] = set()  # the paths as the imports have spelled them
+    listed: set[Path] = set()  # the same for ``files``, with links resolved
+    searched: set[tuple[str, ...]] = set()
     while waiting:
         source = waiting.popleft()
-        path = source.path.resolve()
-        if path in files.values() or path.suffix != ".py" or not path.is_file() or not belongs_to_user(source.path):
+        if source.path in visited:
             continue
+        visited.add(source.path)
+        path = source.path.resolve()
+        if path in listed or path.suffix != ".py" or not path.is_file() or not belongs_to_user(source.path):
+            continue
+        listed.add(path)
         name = str(source.name)
         number = 1
         while name in files:
             number += 1
             name = f"{number}/{source.name}"
         files[name] = path
-        waiting.extend(_imported_by(source))
+        waiting.extend(_imported_by(source, searched))
     return files
 
 
@@ -104,7 +113,7 @@ def code_checksum(path: Path) -> str:
         return checksum(path)
 
 
-@functools.lru_cache(maxsize=1024)  # A command asks for the same files several times.
+@functools.lru_cache(maxsize=_CACHED_FILES)
 def tree_checksum(code: bytes | str) -> str:
     """Returns the ``code_checksum`` of a file's content. Raises what ``ast.parse`` raises."""
     return hashlib.sha256(repr(_code_of(ast.parse(code))).encode()).hexdigest()
@@ -148,19 +157,22 @@ def _named(reference: CodeReference) -> Iterator[_Source]:
         yield from _module_files(CodeReference.parse(registration.entry_point).place, folders)
 
 
-def _imported_by(source: _Source) -> Iterator[_Source]:
+def _imported_by(source: _Source, searched: set[tuple[str, ...]]) -> Iterator[_Source]:
+    """Yields the files that ``source`` imports. It skips the absolute imports in ``searched``, and adds the others."""
     for module in _imported_modules(source_bytes(source.path)):
         relative = module.lstrip(".")
         level = len(module) - len(relative)
         if level == 0:
-            yield from _module_files(module, source.folders)
+            if (search := (module, *source.folders)) not in searched:
+                searched.add(search)
+                yield from _module_files(module, source.folders)
         elif level <= len(source.name.parents):
             folder = str(source.path.parents[level - 1])
             package = source.name.parents[level - 1]
             yield from _files_along(relative.split("."), [folder], package, source.folders)
 
 
-@functools.lru_cache(maxsize=1024)  # A command asks for the same files several times.
+@functools.lru_cache(maxsize=_CACHED_FILES)
 def _imported_modules(code: bytes) -> tuple[str, ...]:
     try:
         tree = ast.parse(code)
