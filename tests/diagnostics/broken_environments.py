@@ -425,20 +425,6 @@ class RewardsItsResets(SyncVectorEnv):
         return observation, reward, terminated, truncated, info
 
 
-class ForgetsTheFinal(SyncVectorEnv):
-    """Says SAME_STEP, and does not hand out the last observation of a game."""
-
-    def step(self, actions: Any) -> Any:
-        observation, reward, terminated, truncated, info = super().step(actions)
-        return (
-            observation,
-            reward,
-            terminated,
-            truncated,
-            {key: value for key, value in info.items() if key != "final_obs"},
-        )
-
-
 class NanRewards(SyncVectorEnv):
     def step(self, actions: Any) -> Any:
         observation, reward, terminated, truncated, info = super().step(actions)
@@ -461,8 +447,10 @@ def rewards_its_resets(num_envs: int) -> SyncVectorEnv:
     return RewardsItsResets([Walk for _ in range(num_envs)])
 
 
-def forgets_the_final(num_envs: int) -> SyncVectorEnv:
-    return ForgetsTheFinal([Walk for _ in range(num_envs)], autoreset_mode=AutoresetMode.SAME_STEP)
+def forgets_the_mode(num_envs: int) -> SyncVectorEnv:
+    env = vector(num_envs)
+    env.metadata = {}
+    return env
 
 
 def nan_rewards(num_envs: int) -> SyncVectorEnv:

@@ -129,7 +129,7 @@ def test_what_is_counted_is_what_was_played() -> None:
         ("FarSide", "the observation 'dials.side' has the value"),
         ("SmallCamera", "the observation 'camera' has the shape (1, 4, 4), its space says (1, 8, 8)"),
         ("far_sides", "the observation 'dials.side' has the value"),
-        ("forgets_the_final", "its info has no final_obs"),
+        ("forgets_the_mode", "its metadata has no autoreset_mode. Set"),
         ("nan_rewards", "the reward is nan"),
         ("disabled", "autoreset_mode is AutoresetMode.DISABLED"),
         ("ForMainThread", "signal only works in main thread"),

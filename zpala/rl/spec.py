@@ -56,6 +56,8 @@ class EnvironmentSpec:
     parallel: bool = False  # whether it is a ``pettingzoo.ParallelEnv``, perhaps with one agent
     action_memory: bool = False  # whether the last of the ``parts`` has averages of the past actions
     depth_images: bool = True  # the setting ``environment.depth_images``
+    # Whether a vector environment computes all its environments together, instead of looping over single ones.
+    is_batched: bool = field(default=False, compare=False)
 
     def num_slots(self, num_envs: int) -> int:
         """Returns the number of slots (rollout columns) for ``num_envs`` environments: one for each agent in each."""

@@ -48,6 +48,7 @@ class EnvAdapter(ABC):
     acting: NDArray[np.bool_] | None = None  # whether each agent's next action will be used
     past_actions: NDArray[np.float32] | None = None  # each slot's ``PastActionAverages`` averages, after a step
     resets_itself = False  # whether ``step`` also begins the next episodes
+    is_batched = False  # see ``EnvironmentSpec.is_batched``
     claimed_ids: Collection[int] = ()  # the ``id()`` of each unwrapped environment that this adapter owns
 
     def __init__(self, env: Any, observation_space: gymnasium.Space[Any], action_space: gymnasium.Space[Any]) -> None:

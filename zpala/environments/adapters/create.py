@@ -81,12 +81,19 @@ def takes_instance(env_id: str) -> bool:
 
 
 def create_simulator(
-    settings: EnvironmentConfig, instance: Instance, num_envs: int = 1, threads: int = 1, *, yields_cores: bool = False
+    settings: EnvironmentConfig,
+    instance: Instance,
+    num_envs: int = 1,
+    threads: int = 1,
+    *,
+    yields_cores: bool = False,
+    seed: int = 0,
 ) -> EnvAdapter:
     """Creates one environment instance inside its wrappers. Call it in the thread that will step it.
 
     ``num_envs`` is the size of a vector environment, and ``threads`` applies only to Atari games. With
-    ``yields_cores``, these threads don't interrupt the threads that choose actions meanwhile.
+    ``yields_cores``, these threads don't interrupt the threads that choose actions meanwhile. A factory that takes
+    ``num_envs`` and ``seed`` gets ``seed``, unless ``environment.args`` has one.
     """
     named = resolve(settings.id)
     if isinstance(named, AtariGame):
@@ -116,6 +123,10 @@ def create_simulator(
         step_limit = None
     if vector:
         args["num_envs"] = num_envs
+    is_seeded = vector and isinstance(named, EnvFactory) and "seed" in signature_of(named.make).parameters
+    is_seeded = is_seeded and "seed" not in args
+    if is_seeded:
+        args["seed"] = seed
     env: Any
     with _constructing(settings.id):
         if isinstance(named, EnvFactory):
@@ -125,20 +136,22 @@ def create_simulator(
         else:  # zpala has its own checks.
             env = gymnasium.make(named, **{"disable_env_checker": True, **args})
     try:
-        return _vector_simulator(env, num_envs) if vector else _wrapped(env, settings, step_limit)
+        if vector:
+            return _vector_simulator(env, num_envs, is_seeded=is_seeded, is_training=not instance.evaluation)
+        return _wrapped(env, settings, step_limit)
     except BaseException:
         with suppress(Exception):  # It may hold a licence that the next attempt needs.
             env.close()
         raise
 
 
-def _vector_simulator(env: Any, num_envs: int) -> EnvAdapter:
+def _vector_simulator(env: Any, num_envs: int, *, is_seeded: bool, is_training: bool) -> EnvAdapter:
     if not isinstance(env, VectorEnv):
         raise UnsupportedEnvironment(
             f"a factory that takes num_envs must return a gymnasium.vector.VectorEnv, not {env!r}. "
             f"Otherwise, {NAME_ONE_ENVIRONMENT}"
         )
-    simulator = VectorEnvAdapter(env)
+    simulator = VectorEnvAdapter(env, is_seeded=is_seeded, is_training=is_training)
     if env.num_envs != num_envs:
         raise UnsupportedEnvironment(
             f"for num_envs={num_envs}, the factory returned {env.num_envs} environments. Return as "
@@ -189,6 +202,7 @@ def describe_simulator(settings: EnvironmentConfig, simulator: EnvAdapter) -> St
         spaces=describe_spaces(observation, action, unwrapped),
         agents=len(simulator.agents) or 1,
         parallel=bool(simulator.agents),
+        is_batched=simulator.is_batched and not is_atari,
     )
     if is_atari:
         arguments = atari_arguments(settings)

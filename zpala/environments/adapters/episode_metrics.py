@@ -8,13 +8,17 @@ import math
 import re
 import zlib
 from collections.abc import Iterable, Mapping
+from itertools import repeat
 from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
 
 NAMES_MAX = 32  # The largest number of different metrics in one run.
 _KEYS_MAX = 10_000  # It limits the memory for an environment that invents new keys forever.
 _LENGTH_MAX = 80  # The largest number of characters in a metric's name.
 # The largest value that is reported. It fits TensorBoard's float32, and sums of it stay finite.
-_VALUE_MAX = 3e38
+VALUE_MAX = 3e38
 # Gymnasium, its wrappers, Stable-Baselines3, ALE, EnvPool and ManiSkill write these keys into
 # ``info``. They are not metrics.
 _IGNORED_KEYS = frozenset(
@@ -57,6 +61,40 @@ def metrics_of(info: Any) -> dict[str, float]:
     for key in numbers:
         _note_key(key)
     return {_metric_name(key): number for key, number in numbers.items()}
+
+
+def metrics_of_ended(infos: Any, ended: NDArray[np.intp], num_envs: int) -> list[dict[str, float]]:
+    """Returns ``metrics_of`` for each of the environments ``ended``, from the info of a vector environment's step."""
+    columns = _numeric_columns(infos, ended, num_envs)
+    if columns is None:
+        return [metrics_of(last_info(infos, environment, num_envs)) for environment in ended.tolist()]
+    for key in columns:
+        _note_key(key)
+    names = [_metric_name(key) for key in columns]
+    rows = zip(*columns.values(), strict=True) if columns else repeat((), len(ended))
+    return list(map(dict, map(zip, repeat(names), rows, strict=False)))
+
+
+def _numeric_columns(infos: Any, ended: NDArray[np.intp], num_envs: int) -> dict[str, list[float]] | None:
+    """Returns each key's numbers for the environments ``ended``, or None unless arrays have them for all of these."""
+    if not isinstance(infos, Mapping):
+        return None
+    if infos.get("final_info") is not None:
+        return _numeric_columns(infos["final_info"], ended, num_envs)
+    columns = {}
+    for key, values in infos.items():
+        is_mask = isinstance(key, str) and key.startswith("_") and key[1:] in infos
+        if key in _IGNORED_KEYS or is_mask or isinstance(values, Mapping | str | int | float | None):
+            continue
+        if not isinstance(values, np.ndarray) or values.dtype == object:
+            if getattr(values, "shape", None) == ():
+                continue
+            return None
+        if values.shape == (num_envs,) and values.dtype.kind in "biuf":
+            if f"_{key}" in infos and not np.asarray(infos[f"_{key}"])[ended].all():
+                return None
+            columns[str(key)] = values[ended].astype(np.float64).tolist()
+    return columns
 
 
 def _plain_name(key: str) -> str:
@@ -129,7 +167,7 @@ class MetricFilter:
                     self._has_overflowed = True
                     text = "info has more than %d numbers: %s and further ones are not reported"
                     _log.warning(text, NAMES_MAX, name)
-            elif abs(value) <= _VALUE_MAX:
+            elif abs(value) <= VALUE_MAX:
                 self._names.add(name)
                 kept[name] = value
             elif name not in self._warned and len(self._warned) < NAMES_MAX:

@@ -4,47 +4,77 @@ In SAME_STEP, the step that ends an episode already returns the first observatio
 In NEXT_STEP, the following step does the reset. That step ignores its action, has no reward, is
 written with ``valid=False`` and doesn't count as an env_step. Apart from these rows, both modes
 give the same transitions.
+
+A simulator may have thousands of environments, so no Python runs for each of them. The exception is an ``info`` with
+an object for each environment, whose simulator has looped over them already.
 """
 
+import warnings
 from collections.abc import Mapping, Sequence
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
-from gymnasium.vector import AutoresetMode, VectorEnv
-from gymnasium.vector.utils import iterate
+from gymnasium import spaces
+from gymnasium.vector import AsyncVectorEnv, AutoresetMode, SyncVectorEnv, VectorEnv
+from gymnasium.vector.utils import batch_space, iterate
 from numpy.typing import NDArray
 
 from zpala.environments.adapters.base import EnvAdapter, StepResult
-from zpala.environments.adapters.episode_metrics import last_info, metrics_of
-from zpala.environments.step_validation import REWARD_MAX, NonFiniteError, values_of
+from zpala.environments.adapters.episode_metrics import last_info, metrics_of_ended
+from zpala.environments.adapters.numpy_vector import NumpyVector, map_arrays
+from zpala.environments.step_validation import REWARD_MAX, NonFiniteError
 from zpala.errors import UnsupportedEnvironment
 from zpala.rl.rollout import EnvStepOutputs
 from zpala.rl.spec import MASK
 
 NAME_ONE_ENVIRONMENT = "name a factory that returns one gymnasium.Env or a pettingzoo.ParallelEnv"
+NO_FINAL_OBSERVATIONS = (
+    "its info has no final_obs, so a truncated episode bootstraps from the observation before its last step. "
+    "For exact values, return the batch of observations before the reset as info['final_obs']"
+)
+_FINAL_KEYS = ("final_obs", "final_observation")  # Gymnasium had the second name before 1.0.
+_DECLARE_MODE = (
+    "Set metadata = {'autoreset_mode': AutoresetMode.SAME_STEP} if the step that ends an episode returns the next "
+    "one's first observation, or NEXT_STEP if the following step does"
+)
 
 
 class VectorEnvAdapter(EnvAdapter):
-    """A Gymnasium ``VectorEnv``, whose environments crash and are replaced together."""
+    """A Gymnasium ``VectorEnv``, whose environments crash and are replaced together.
+
+    ``is_seeded`` means that its constructor has got the seed. Only an instance that ``is_training`` warns of missing
+    final observations.
+    """
 
     resets_itself = True
 
-    def __init__(self, env: VectorEnv[Any, Any, Any]) -> None:
-        mode = env.metadata.get("autoreset_mode")
-        if mode not in (AutoresetMode.SAME_STEP, AutoresetMode.NEXT_STEP):
+    def __init__(self, env: VectorEnv[Any, Any, Any], *, is_seeded: bool = False, is_training: bool = True) -> None:
+        # Without a mode, the final observations of the first episodes must prove that it is SAME_STEP.
+        self._mode = env.metadata.get("autoreset_mode")
+        if self._mode not in (AutoresetMode.SAME_STEP, AutoresetMode.NEXT_STEP, None):
             raise UnsupportedEnvironment(
-                f"autoreset_mode is {mode}; zpala needs AutoresetMode.SAME_STEP or NEXT_STEP in "
+                f"autoreset_mode is {self._mode}; zpala needs AutoresetMode.SAME_STEP or NEXT_STEP in "
                 f"the metadata. Set it, or {NAME_ONE_ENVIRONMENT}"
             )
         super().__init__(env, env.single_observation_space, env.single_action_space)
-        self._resets_on_next_step = mode == AutoresetMode.NEXT_STEP
+        self.is_batched = not isinstance(env.unwrapped, SyncVectorEnv | AsyncVectorEnv)
+        self._numpy_env = NumpyVector(env)
+        self._is_seeded = is_seeded
+        self._is_training = is_training
+        self._resets_on_next_step = self._mode == AutoresetMode.NEXT_STEP
         self._nowhere = np.zeros(env.num_envs, np.bool_)
         self._resetting = self._nowhere  # The environments whose next step only resets them.
         self._info: Any = {}  # The info of the latest reset or step.
         self._observations: Any = None  # The observations of the latest reset or step.
+        # The stored observations before the step. They are kept only while the simulator may lack final ones.
+        self._previous: NDArray[Any] | None = None
 
     def reset(self, seeds: Sequence[int] = ()) -> Any:
-        observations, self._info = values_of("reset", self.env.reset(seed=seeds[0]))
+        with warnings.catch_warnings():
+            if self._is_seeded:  # A simulator that ignores this seed may ask for one in its constructor.
+                warnings.filterwarnings("ignore", r".*reset\(seed")
+            observations, self._info = self._numpy_env.reset(seed=seeds[0])
         self._resetting = self._nowhere
         return observations
 
@@ -55,10 +85,11 @@ class VectorEnvAdapter(EnvAdapter):
         self._store_all(first, rows, self._nowhere)
         if problem := self.format.not_finite(rows):
             raise NonFiniteError(problem)
+        if self._mode == AutoresetMode.SAME_STEP:
+            self._previous = rows.copy()
 
     def step(self, actions: NDArray[Any], row: EnvStepOutputs) -> StepResult:
-        returned = values_of("step", self.env.step(actions))
-        observations, rewards, terminated, truncated, self._info = returned
+        observations, rewards, terminated, truncated, self._info = self._numpy_env.step(actions)
         stepped = ~self._resetting
         rewards = np.array(rewards, np.float64).reshape(len(stepped))
         row.valid[...] = stepped
@@ -70,7 +101,13 @@ class VectorEnvAdapter(EnvAdapter):
         is_terminal = row.terminated if self._resets_on_next_step else self._nowhere
         self._store_all(observations, row.next_observation, is_terminal)
         has_ended = row.terminated | row.truncated
-        ended = {i: self._end_episode(i, row) for i in has_ended.nonzero()[0].tolist()}
+        ended: dict[int, Mapping[str, float]] = {}
+        warning = ""
+        if len(indices := has_ended.nonzero()[0]):
+            warning = self._store_final(indices, row)
+            ended = dict(zip(indices.tolist(), metrics_of_ended(self._info, indices, len(stepped)), strict=True))
+        if self._previous is not None:
+            self._previous[...] = row.next_observation
         if self._resets_on_next_step:
             self._resetting = has_ended if ended else self._nowhere
 
@@ -78,15 +115,15 @@ class VectorEnvAdapter(EnvAdapter):
         if (
             np.count_nonzero(np.abs(rewards) <= REWARD_MAX) < len(rewards)
             or self.format.not_finite(row.next_observation)
-            or (ended and self.format.not_finite(row.final_observation[has_ended]))
+            or (ended and self.format.not_finite(row.final_observation[indices]))
         ):
             failure = self._drop_not_finite(row, rewards, ended)
             stepped = row.valid.copy()
         row.reward[...] = row.raw_reward[...] = rewards
-        return StepResult(rewards, stepped, ended, failure)
+        return StepResult(rewards, stepped, ended, failure, warning)
 
     def own_observations(self) -> Mapping[int, Any]:
-        observations = enumerate(iterate(self.env.observation_space, self._observations))
+        observations = enumerate(iterate(self._batched_space, self._observations))
         return {i: observation for i, observation in observations if not self._resetting[i]}
 
     def step_info(self) -> Any:
@@ -96,27 +133,55 @@ class VectorEnvAdapter(EnvAdapter):
             running = {name: value for name, value in running.items() if name != "final_info"}
         return last_info(self._info, 0, self.env.num_envs) or last_info(running, 0, self.env.num_envs)
 
+    @cached_property
+    def _batched_space(self) -> spaces.Space[Any]:
+        return batch_space(self.observation_space, self.env.num_envs)  # EnvPool's own is that of one environment.
+
     def _store_all(self, observations: Any, rows: NDArray[Any], terminal: NDArray[Any]) -> None:
         self._observations = observations
         self.format.pack(observations, rows)
         if self.format.spec.masked is not None:
-            for i, mask in enumerate(self._info.get(MASK, [None] * len(rows))):
-                self.format.pack_mask(rows[i], mask, bool(terminal[i]))
+            self.format.pack_masks(rows, self._info.get(MASK, [None] * len(rows)), terminal)
 
-    def _end_episode(self, i: int, row: EnvStepOutputs) -> Mapping[str, float]:
-        """Writes the final observation of environment ``i``, and returns its episode's metrics."""
+    def _store_final(self, ended: NDArray[np.intp], row: EnvStepOutputs) -> str:
+        """Writes the final observations of the environments ``ended``, and returns a warning or ""."""
         if self._resets_on_next_step:
-            row.final_observation[i] = row.next_observation[i]
-        elif "final_obs" in self._info:
-            self.format.pack(self._info["final_obs"][i], row.final_observation[i : i + 1])
-            if self.format.spec.masked is not None:
-                masks = self._info.get("final_info", {}).get(MASK, [None] * len(row.valid))
-                self.format.pack_mask(row.final_observation[i], masks[i], bool(row.terminated[i]))
+            row.final_observation[ended] = row.next_observation[ended]
+            return ""
+        final = final_observations(self._info)
+        if final is None:
+            if self._mode is None:
+                raise UnsupportedEnvironment(f"its metadata has no autoreset_mode. {_DECLARE_MODE}")
+            if self._previous is None:
+                raise UnsupportedEnvironment("its info has final_obs only for some episodes. Return it for all")
+            row.final_observation[ended] = self._previous[ended]
+            is_needed = self._is_training and (row.truncated & ~row.terminated).any()
+            return NO_FINAL_OBSERVATIONS if is_needed else ""
+        self._previous = None
+        rows = row.final_observation[ended]
+        if is_batch(final, self.observation_space):
+            self.format.pack(map_arrays(partial(self._final_rows, ended), final), rows)
         else:
+            for position, i in enumerate(ended.tolist()):
+                self.format.pack(final[i], rows[position : position + 1])
+        if self.format.spec.masked is not None:
+            masks = self._info.get("final_info", {}).get(MASK)
+            if masks is None:  # The mask in ``info`` belongs to the next episode.
+                all_legal = np.ones((len(rows), *self.format.spec.masked.mask.shape), np.bool_)
+                self.format.pack_masks(rows, all_legal, row.terminated[ended])
+            else:
+                masks = masks[ended] if isinstance(masks, np.ndarray) else [masks[i] for i in ended]
+                self.format.pack_masks(rows, masks, row.terminated[ended])
+        row.final_observation[ended] = rows
+        return ""
+
+    def _final_rows(self, ended: NDArray[np.intp], batch: Any) -> Any:
+        if np.shape(batch)[:1] != self._nowhere.shape:
             raise UnsupportedEnvironment(
-                "autoreset: a step ended an episode (SAME_STEP), but its info has no final_obs"
+                f"info['final_obs'] has an array of the shape {tuple(np.shape(batch))}. Give it the form of the "
+                f"observations, with a row for each of the {len(self._nowhere)} environments"
             )
-        return metrics_of(last_info(self._info, i, len(row.valid)))
+        return np.asarray(batch)[ended]
 
     def _drop_not_finite(
         self, row: EnvStepOutputs, rewards: NDArray[np.float64], ended: dict[int, Any]
@@ -146,3 +211,19 @@ class VectorEnvAdapter(EnvAdapter):
         if not problems:
             return None
         return NonFiniteError(problems[min(culprits or problems)], culprits)
+
+
+def final_observations(info: Any) -> Any:
+    """Returns the last observations of the episodes that a step in the mode SAME_STEP has ended, or None."""
+    if not isinstance(info, Mapping):
+        return None
+    return next((info[key] for key in _FINAL_KEYS if key in info), None)
+
+
+def is_batch(final: Any, space: spaces.Space[Any]) -> bool:
+    """Returns whether ``final`` has the form of a batch of ``space``, instead of an object for each environment."""
+    if isinstance(space, spaces.Dict):
+        return isinstance(final, Mapping) and final.keys() >= space.keys()
+    if isinstance(space, spaces.Tuple):
+        return isinstance(final, tuple)
+    return hasattr(final, "dtype") and final.dtype != object

@@ -95,12 +95,19 @@ class StorageFormat:
             raise UnsupportedEnvironment(
                 f"the action mask is {mask!r}; it must have one number for each action, {part.shape[0]} in all"
             )
-        legal = array != 0
-        # A MultiDiscrete space has one block of the mask for each of its choices.
-        block_starts = np.cumsum((0, *sizes[:-1]))
-        block_has_legal_action = np.logical_or.reduceat(legal, block_starts)
-        legal |= np.repeat(~block_has_legal_action, sizes)
-        row[part.offset : part.offset + part.nbytes] = legal
+        row[part.offset : part.offset + part.nbytes] = _with_a_legal_action(array != 0, sizes)
+
+    def pack_masks(self, rows: NDArray[Any], masks: Any, terminated: NDArray[np.bool_]) -> None:
+        """Does ``pack_mask`` for N ``rows``. ``masks`` is an array [N, A], or has one object for each row."""
+        if self.spec.masked is None or isinstance(self.spec.actions, Box):
+            return
+        part = self.spec.masked.mask
+        if isinstance(masks, np.ndarray) and masks.shape == (len(rows), *part.shape) and masks.dtype.kind in "biuf":
+            legal = (masks != 0) | terminated[:, np.newaxis]
+            rows[:, part.offset : part.offset + part.nbytes] = _with_a_legal_action(legal, self.spec.actions.sizes)
+        else:
+            for i, mask in enumerate(masks):
+                self.pack_mask(rows[i], mask, bool(terminated[i]))
 
     def random_actions(self, rows: NDArray[Any], generators: Sequence[np.random.Generator]) -> Actions:
         """Returns a random legal action for each observation in ``rows``, from its generator."""
@@ -114,6 +121,14 @@ class StorageFormat:
             for legal in np.split(mask, np.cumsum(space.sizes)[:-1])
         ]
         return np.reshape(choices, (len(rows), *space.shape))
+
+
+def _with_a_legal_action(legal: NDArray[np.bool_], sizes: Sequence[int]) -> NDArray[np.bool_]:
+    """Returns the masks ``legal`` [..., A], with all actions of a choice allowed if they forbid all."""
+    # A MultiDiscrete space has one block of the mask for each of its choices.
+    block_starts = np.cumsum((0, *sizes[:-1]))
+    block_has_legal_action = np.logical_or.reduceat(legal, block_starts, axis=-1)
+    return legal | np.repeat(~block_has_legal_action, sizes, axis=-1)
 
 
 def spec_of(

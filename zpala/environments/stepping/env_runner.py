@@ -228,7 +228,12 @@ class EnvRunner:
         if number not in self._simulators:
             with self._programs.started_by(number):
                 created = create_simulator(
-                    job.settings, start.instance, job.size, job.threads, yields_cores=job.yields_cores
+                    job.settings,
+                    start.instance,
+                    job.size,
+                    job.threads,
+                    yields_cores=job.yields_cores,
+                    seed=start.seeds[0],
                 )
             _claim(created)
             self._simulators[number] = created
@@ -280,8 +285,8 @@ class EnvRunner:
         # A vector environment with NaN everywhere has not worked, although its step has returned.
         if outcome.failure is None or np.any(outcome.stepped):
             reply.finished.append(number)
-        for index, metrics in outcome.ended.items():
-            reply.ended[number + index] = metrics
+        if outcome.ended:
+            reply.ended |= outcome.ended if simulator.resets_itself else {number: outcome.ended[0]}
         if outcome.warning:
             reply.warnings.append(outcome.warning)
         if outcome.failure is not None:
