@@ -159,7 +159,7 @@ class CallbackRunner:
     def updated(self, episodes: Sequence[FinishedEpisode], progress: float) -> None:
         self.progress = progress
         self._apply_newest_args()
-        for episode in episodes:
+        for episode in episodes if self._callbacks else ():
             self.call("on_episode", episode)
         self.call("on_update")
 

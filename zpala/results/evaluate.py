@@ -8,6 +8,7 @@ more often than long ones.
 
 import json
 import math
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass, field, replace
@@ -33,7 +34,7 @@ from zpala.environments.adapters.instance_identity import (
 )
 from zpala.environments.name_resolution import AtariGame, resolve
 from zpala.environments.settings import EnvironmentConfig
-from zpala.environments.stepping.episodes import Episode
+from zpala.environments.stepping.episodes import BY_ENVIRONMENT, Episode
 from zpala.environments.stepping.pool import EnvironmentPool, PoolOptions
 from zpala.environments.stepping.preflight import is_shipped, time_limit_of
 from zpala.environments.wrapping.wrapper_state import WrapperState
@@ -532,34 +533,33 @@ def _play_equal_shares(
     because the pool gives the replacement other seeds.
     """
     count = min(pool.num_envs, episodes)
-    shares = {index: len(range(index, episodes, count)) for index in range(count)}
+    shares = np.zeros(pool.num_envs, np.int64)
+    shares[:count] = [len(range(index, episodes, count)) for index in range(count)]
     earlier = len(played.episodes)
     ended_steps = sum(episode.length for episode in played.episodes)
     for turn in steps:
         down = pool.down()
-        for episode in turn.ended:
-            if shares.get(episode.environment):
+        # A batched simulator may have thousands of further environments, whose episodes don't count.
+        for episode in turn.ended[: bisect_left(turn.ended, count, key=BY_ENVIRONMENT)]:
+            if shares[episode.environment]:
                 shares[episode.environment] = 0 if episode.crashed else shares[episode.environment] - 1
                 played.episodes.append(episode)
                 ended_steps += episode.length
             # An environment that has finished its share takes over an episode from one that is down. The episode hasn't
             # begun yet, so its length can't bias the sample.
-            debtor = next((index for index in down if shares.get(index)), None)
-            is_free = shares.get(episode.environment) == 0 and episode.environment not in down
+            debtor = next((index for index in down if shares[index]), None)
+            is_free = shares[episode.environment] == 0 and episode.environment not in down
             if debtor is not None and is_free:
                 shares[debtor] -= 1
                 shares[episode.environment] += 1
-        running = [pool.running(index) for index in shares]
-        endless = [episode for episode in running if episode.length >= limit]
-        for episode in endless:
-            if shares[episode.environment]:
-                shares[episode.environment] = 0
-                played.episodes.append(episode)
-                played.cut_off += 1
-                ended_steps += episode.length
-        counting = [episode.length for episode in running if shares[episode.environment]]
-        played.env_steps = ended_steps + sum(counting)
-        if not counting or (endless and len(endless) + len(down) >= count):
+        endless = (pool.lengths[:count] >= limit).nonzero()[0]
+        for episode in map(pool.running, endless[shares[endless] > 0].tolist()):
+            shares[episode.environment] = 0
+            played.episodes.append(episode)
+            played.cut_off += 1
+            ended_steps += episode.length
+        played.env_steps = ended_steps + int(pool.lengths[shares > 0].sum())
+        if not shares.any() or (len(endless) and len(endless) + len(down) >= count):
             break
     played.episodes[earlier:] = sorted(played.episodes[earlier:], key=lambda episode: episode.environment)
 

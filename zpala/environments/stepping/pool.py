@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
-from itertools import cycle, islice, pairwise
+from itertools import cycle, islice, pairwise, repeat
 from typing import Any, NamedTuple, Self
 
 import numpy as np
@@ -40,7 +40,7 @@ from zpala.environments.stepping.env_runner import (
     RunnerRequest,
     RunnerSpec,
 )
-from zpala.environments.stepping.episodes import Episode, EpisodeTracker
+from zpala.environments.stepping.episodes import BY_ENVIRONMENT, Episode, EpisodeTracker
 from zpala.environments.stepping.timeouts import PATIENCE, EnvCallKind, EnvCallTimeouts, RestartBackoff, outage_s
 from zpala.environments.stepping.worker import INTERRUPT_S
 from zpala.environments.wrapping.attribute_overrides import ANY_NAME, Arguments
@@ -354,7 +354,7 @@ class EnvironmentPool:
     def take_episodes(self) -> list[Episode]:
         """Returns the episodes that have ended since they were last returned."""
         episodes, self._episodes = self._episodes, []
-        return sorted(episodes, key=lambda episode: episode.environment)
+        return sorted(episodes, key=BY_ENVIRONMENT)
 
     def running(self, environment: int) -> Episode:
         """Returns the unfinished episode of ``environment``, with its return and length so far."""
@@ -364,6 +364,11 @@ class EnvironmentPool:
     def positions(self) -> NDArray[np.int64]:
         """An array view i64[n, 3] of each environment's restart count, episode count and current episode length."""
         return self._episode_tracker.positions
+
+    @property
+    def lengths(self) -> NDArray[np.int64]:
+        """An array view i64[n] of the steps in each environment's unfinished episode."""
+        return self._episode_tracker.lengths
 
     def down(self) -> list[int]:
         """Returns the indices of the environments that aren't running, because they crashed or haven't started."""
@@ -551,9 +556,9 @@ class EnvironmentPool:
     def _take_steps(self, group: ActorEnvGroup, reply: RunnerReply, args: Arguments, now: float) -> None:
         first = self._size * group.simulators.start
         self._episode_tracker.add(slice(first, first + len(reply.stepped)), reply.rewards, reply.stepped)
-        for index, metrics in reply.ended.items():
-            episode = self._episode_tracker.end(first + index, _values(args))
-            self._episodes.append(episode._replace(metrics=metrics))
+        if reply.ended:
+            ended = first + np.fromiter(reply.ended, np.intp)
+            self._episodes += self._episode_tracker.end(ended, reply.ended.values(), _values(args))
             self._monitor.has_finished = True
         for number in reply.finished:
             if group.retry_states[number].failures > 1:
@@ -623,8 +628,8 @@ class EnvironmentPool:
             row.truncated[continuing] = True
             row.final_observation[continuing] = row.next_observation[continuing]
             row.next_observation[...] = row.final_observation[~row.valid] = self._placeholder
-        for environment in self._environments(group.simulators[number]):
-            episode = self._episode_tracker.end(environment, _values(args))
+        environments = np.array(self._environments(group.simulators[number]))
+        for episode in self._episode_tracker.end(environments, repeat({}), _values(args)):
             if episode.length:
                 self._episodes.append(episode._replace(crashed=True))
                 self._monitor.episode_crashed(episode.length)

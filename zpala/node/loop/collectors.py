@@ -15,7 +15,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from zpala.environments.stepping.episodes import Episode
+from zpala.environments.stepping.episodes import BY_ENVIRONMENT, Episode
 from zpala.environments.stepping.pool import ActorEnvGroup, EnvironmentPool
 from zpala.experience.log import ExperienceLog
 from zpala.experience.strategies.pending_steps import Batch
@@ -173,7 +173,7 @@ class LockStepCollector(SteppingCollector):
                     with report.timed("env_step"):
                         episodes += pool.recv().episodes
             finally:  # The workers answer in any order, but results must not depend on that.
-                self._record(sorted(episodes, key=lambda episode: episode.environment))
+                self._record(sorted(episodes, key=BY_ENVIRONMENT))
             if groups[-1] is pool.groups[-1]:
                 self._finished_rows = rows
 

@@ -6,10 +6,13 @@ successes, whatever the true rate is. An episode's start time doesn't depend on 
 that order are an unbiased sample.
 """
 
-import heapq
 from collections.abc import Sequence
+from itertools import compress
 
-from zpala.environments.stepping.episodes import Episode
+import numpy as np
+from numpy.typing import NDArray
+
+from zpala.environments.stepping.episodes import BY_ENVIRONMENT, Episode
 
 # At most this many finished episodes per environment are held back. Beyond that, the running episodes are less than 1 %
 # of the sample.
@@ -22,37 +25,45 @@ class EpisodeReorderBuffer:
     def __init__(self, num_envs: int) -> None:
         self._steps = 0
         # For each environment, the step at which its running episode began.
-        self._began_at = [0] * num_envs
-        # A heap of the episodes that are held back: (first step, environment, episode).
-        self._held: list[tuple[int, int, Episode]] = []
+        self._began_at = np.zeros(num_envs, np.int64)
+        self._held: list[Episode] = []
+        # The sort key of each episode that is held back: its first step times ``num_envs``, plus its environment.
+        self._keys = np.zeros(0, np.int64)
 
     def step(self, ended: Sequence[Episode], down: Sequence[int] = ()) -> list[Episode]:
         """Takes the episodes that have just ``ended``, and returns those that began before all running episodes.
 
         Call it after every environment step. ``down`` lists the failed environments, which delay no other episodes.
+        ``ended`` is sorted by environment.
         """
         self._steps += 1
         if not ended:
             return []
-        for episode in ended:
-            began_at = self._began_at[episode.environment]
-            heapq.heappush(self._held, (began_at, episode.environment, episode))
-            self._began_at[episode.environment] = self._steps
-        for environment in down:
-            self._began_at[environment] = self._steps
+        num_envs = len(self._began_at)
+        environments = np.fromiter(map(BY_ENVIRONMENT, ended), np.int64)
+        began_at = self._began_at[environments]
+        began_at[1:][environments[1:] == environments[:-1]] = self._steps  # an environment's further episodes
+        self._held += ended
+        self._keys = np.concatenate([self._keys, began_at * num_envs + environments])
+        self._began_at[environments] = self._steps
+        if down:
+            self._began_at[list(down)] = self._steps
         # The oldest running episode may never end, so it is treated as if it began now.
-        if len(self._held) > HELD_MAX * len(self._began_at):
-            oldest = min(self._began_at)
-            self._began_at = [self._steps if step == oldest else step for step in self._began_at]
-        oldest = min(self._began_at)
-        released = []
-        while self._held and self._held[0][0] < oldest:
-            *_, episode = heapq.heappop(self._held)
-            released.append(episode)
-        return released
+        if len(self._held) > HELD_MAX * num_envs:
+            self._began_at[self._began_at == self._began_at.min()] = self._steps
+        return self._release(self._keys < self._began_at.min() * num_envs)
 
     def restart(self) -> list[Episode]:
         """Forgets the running episodes, and returns all finished episodes that were held back."""
-        held = [heapq.heappop(self._held)[-1] for _ in range(len(self._held))]
-        self._began_at = [self._steps] * len(self._began_at)
-        return held
+        self._began_at[:] = self._steps
+        return self._release(np.ones(len(self._held), np.bool_))
+
+    def _release(self, is_due: NDArray[np.bool_]) -> list[Episode]:
+        due = is_due.nonzero()[0]
+        if not len(due):
+            return []
+        in_order = due[self._keys[due].argsort(kind="stable")]
+        released = list(map(self._held.__getitem__, in_order.tolist()))
+        self._held = list(compress(self._held, (~is_due).tolist()))
+        self._keys = self._keys[~is_due]
+        return released

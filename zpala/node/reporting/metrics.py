@@ -7,14 +7,17 @@ import logging
 import math
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from itertools import islice
+from itertools import filterfalse, islice
+from operator import attrgetter, methodcaller
 from typing import Any, NamedTuple
+
+import numpy as np
 
 from zpala.averaging.connection import GossipConnection
 from zpala.config.score_metrics import RETURN, ScoreMetric
-from zpala.environments.adapters.episode_metrics import MetricFilter, metric_means
+from zpala.environments.adapters.episode_metrics import VALUE_MAX, MetricFilter, metric_means
 from zpala.environments.stepping.episodes import Episode
 from zpala.experience.progress_counters import ProgressCounters
 from zpala.gossip.messages import EpisodeMeans, MetricMean
@@ -27,21 +30,14 @@ EPISODES = 100  # returns are means over the last 100 finished episodes
 CURVE_POINTS = 40  # However short a run is, it logs about this many rows.
 FIRST_INTERVAL_S = 1.0
 
+_RETURN = attrgetter("return_")
+_LENGTH = attrgetter("length")
+_METRICS = attrgetter("metrics")
+_CRASHED = attrgetter("crashed")
+
 Row = dict[str, float | int | str]
 
 _log = logging.getLogger(__name__)
-
-
-class _EpisodeSummary(NamedTuple):
-    return_: float
-    length: int
-    metrics: dict[str, float]
-    crashed: bool
-
-    def merit(self, measure: ScoreMetric) -> float | None:
-        """Returns the episode's value of the metric ``measure``, negated if lower is better, or None if missing."""
-        value = self.return_ if measure.name == RETURN else self.metrics.get(measure.name)
-        return None if value is None else measure.merit(value)
 
 
 class BenchmarkTotals(NamedTuple):
@@ -105,9 +101,9 @@ class MetricsAggregator:
         self._row_requested = False
         self._last_point = 0  # the ``_curve_point`` of the last row
         self._last_cpu_s = time.process_time()
-        self._episodes: deque[_EpisodeSummary] = deque(maxlen=EPISODES)
+        self._episodes: deque[Episode] = deque(maxlen=EPISODES)
         # The last episodes in the order of their start times. This unbiased sample decides whether a target is met.
-        self._fair_episodes: deque[_EpisodeSummary] = deque(maxlen=EPISODES)
+        self._fair_episodes: deque[Episode] = deque(maxlen=EPISODES)
         self._targets = targets
         # The worst score (``ScoreMetric.merit``) of any episode so far, by the string of each target's metric.
         self._worst: dict[str, float] = {}
@@ -136,17 +132,16 @@ class MetricsAggregator:
         """Returns JSON for a checkpoint: training time, recent episodes, and each target metric's worst value."""
         return {
             "time_s": round(self._before_s + self.elapsed_s(now), 3),
-            "episodes": [list(episode) for episode in self._episodes],
-            "fair_episodes": [list(episode) for episode in self._fair_episodes],
+            "episodes": [self._summary(episode) for episode in self._episodes],
+            "fair_episodes": [self._summary(episode) for episode in self._fair_episodes],
             "worst": dict(self._worst),
         }
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         self._before_s = float(state["time_s"])
         self._worst = {measure: float(merit) for measure, merit in state["worst"].items()}
-        self._episodes.extend(self._summary(*episode) for episode in state["episodes"])
-        for episode in state["fair_episodes"]:
-            self._add(self._summary(*episode))
+        self._episodes.extend(_episode_of(*summary) for summary in state["episodes"])
+        self._add([_episode_of(*summary) for summary in state["fair_episodes"]])
 
     @property
     def has_whole_episode(self) -> bool:
@@ -167,35 +162,34 @@ class MetricsAggregator:
         if abs(env_steps) > sum(episode.length for episode in self._episodes):
             self.forget_episodes()
 
-    def episodes(self, ended: Iterable[Episode], in_order: Iterable[Episode]) -> None:
+    def episodes(self, ended: Sequence[Episode], in_order: Sequence[Episode]) -> None:
         """Records each episode twice: when it has ``ended``, and when ``EpisodeReorderBuffer`` releases it.
 
         The ``ended`` episodes feed this node's metrics. The released ones, ``in_order``, are sorted by start time. They
         feed the callbacks, and decide whether the run has reached its target.
+        No Python runs for each episode, because a batched simulator may end hundreds in one step.
         """
-        for episode in ended:
-            self._episodes.append(self._summary_of(episode))
-            self.episode_steps += episode.length
-            self.learning_check.see_return(episode.return_)
-        for episode in in_order:
-            self.ended.append(episode)
-            self._add(self._summary_of(episode))
+        if ended:
+            self._episodes.extend(ended)
+            self.episode_steps += sum(map(_LENGTH, ended))
+            self.learning_check.see_return(min(map(_RETURN, ended)))
+            self.learning_check.see_return(max(map(_RETURN, ended)))
+        if in_order:
+            self.ended += in_order
+            self._add(in_order)
 
-    def _summary_of(self, episode: Episode) -> _EpisodeSummary:
-        return self._summary(episode.return_, episode.length, episode.metrics, episode.crashed)
+    def _summary(self, episode: Episode) -> list[Any]:
+        return [episode.return_, episode.length, self._filter(episode.metrics), episode.crashed]
 
-    def _summary(self, return_: float, length: int, metrics: Mapping[str, float], crashed: bool) -> _EpisodeSummary:
-        return _EpisodeSummary(float(return_), int(length), self._filter(metrics), bool(crashed))
-
-    def _add(self, episode: _EpisodeSummary) -> None:
-        """Adds ``episode`` to the window of 100 that decides whether the run has reached its target and can stop.
+    def _add(self, episodes: Sequence[Episode]) -> None:
+        """Adds ``episodes`` to the window of 100 that decides whether the run has reached its target and can stop.
 
         It also tracks the worst value so far of each metric that has a target value.
         """
-        self._fair_episodes.append(episode)
+        self._fair_episodes.extend(episodes)
         for measure in self._targets:
-            if (merit := episode.merit(measure)) is not None:
-                self._worst[str(measure)] = min(merit, self._worst.get(str(measure), math.inf))
+            if merits := _merits(episodes, measure):
+                self._worst[str(measure)] = min(*merits, self._worst.get(str(measure), math.inf))
 
     def take_episodes(self) -> list[Episode]:
         """Removes and returns the episodes that the callbacks haven't seen."""
@@ -209,19 +203,19 @@ class MetricsAggregator:
         It covers the metrics whose target values end the run. In those, a crashed episode gets the worst value so far.
         """
         episodes = list(islice(reversed(self._fair_episodes), count))
+        whole = list(filterfalse(_CRASHED, episodes))
+        crashes = len(episodes) - len(whole)
         metrics = []
         for measure in self._targets:
             worst = self._worst.get(str(measure))
-            merits = [worst if episode.crashed else episode.merit(measure) for episode in episodes]
-            known = [merit for merit in merits if merit is not None]
+            known = _merits(whole, measure) + ([] if worst is None else [worst] * crashes)
             metrics.append(MetricMean(_mean(known), len(known)))
-        mean_return = _mean([episode.return_ for episode in episodes])
-        crashes = sum(episode.crashed for episode in episodes)
+        mean_return = _mean(list(map(_RETURN, episodes)))
         return EpisodeMeans(mean_return, len(episodes), tuple(metrics), crashes)
 
     def check_targets(self) -> None:
         """Warns once if the run should stop at a target value of a metric that no recent episode has reported."""
-        known = metric_means(episode.metrics for episode in self._episodes)
+        known = self._metric_means()
         missing = [measure.name for measure in self._targets if measure.name not in (RETURN, *known)]
         if missing and not self._warned:
             self._warned = True
@@ -232,6 +226,9 @@ class MetricsAggregator:
                 len(self._episodes),
                 ", ".join(known) or "none",
             )
+
+    def _metric_means(self) -> dict[str, float]:
+        return metric_means(self._filter(episode.metrics) for episode in self._episodes)
 
     def timed(self, stage: str) -> AbstractContextManager[None]:
         """Adds the wall time of the ``with`` block to the metric ``time/<stage>_ms``."""
@@ -319,11 +316,11 @@ class MetricsAggregator:
         if len(episodes) == EPISODES:
             self.check_targets()
         if episodes:
-            returns, lengths, metrics, crashes = zip(*episodes, strict=True)
+            returns, lengths, crashes = (list(map(field, episodes)) for field in (_RETURN, _LENGTH, _CRASHED))
             row["charts/episodic_return"] = float(f"{_mean(returns):.7g}")
             row["charts/crashed_share"] = round(_mean(crashes), 4)
             row["charts/episodic_length"] = round(_mean(lengths), 1)
-            row |= {name: float(f"{mean:.6g}") for name, mean in metric_means(metrics).items()}
+            row |= {name: float(f"{mean:.6g}") for name, mean in self._metric_means().items()}
         if self._staleness:
             row["gossip/staleness_mean"] = round(_mean(self._staleness), 2)
             row["gossip/staleness_max"] = max(self._staleness)
@@ -354,6 +351,22 @@ class MetricsAggregator:
         self._growth = env_steps - self._last_env_steps
         self._grown_at = now
         self._sps = self._growth / span_s
+
+
+def _episode_of(return_: float, length: int, metrics: Mapping[str, float], crashed: bool) -> Episode:
+    """Returns the episode of a summary in a checkpoint."""
+    return Episode(0, float(return_), int(length), dict(metrics), crashed=bool(crashed))
+
+
+def _merits(episodes: Sequence[Episode], measure: ScoreMetric) -> list[float]:
+    """Returns the finite values of the metric ``measure`` in ``episodes``, negated if lower is better."""
+    if measure.name == RETURN:
+        values = np.fromiter(map(_RETURN, episodes), np.float64)
+    else:
+        values = np.fromiter(map(methodcaller("get", measure.name, math.nan), map(_METRICS, episodes)), np.float64)
+        values = values[np.abs(values) <= VALUE_MAX]
+    merits: list[float] = (measure.merit(1.0) * values).tolist()
+    return merits
 
 
 def _mean(values: Sequence[float]) -> float:
