@@ -59,10 +59,10 @@ def write_table(page: Path, name: str, table: str) -> None:
     page.write_text(text, encoding="utf-8")
 
 
-def source_commit() -> str:
+def source_commit(checkout: Path = ROOT) -> str:
     """Returns the checkout's commit, with "-dirty" if it has uncommitted changes. Returns "" without git."""
     try:
         command = ["git", "describe", "--always", "--dirty"]
-        return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.strip()
+        return subprocess.run(command, cwd=checkout, capture_output=True, text=True, check=True).stdout.strip()
     except OSError, subprocess.CalledProcessError:
         return ""

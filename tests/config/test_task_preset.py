@@ -11,6 +11,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import given as given_by_hypothesis
 from hypothesis import strategies as st
 
+from tests.environments.pools import specification
 from tests.node.test_run_choice import start_run
 from tests.results.test_evaluate import parameters_of, save
 from zpala.cluster.launch import settings_of_launch
@@ -22,6 +23,7 @@ from zpala.config.toml_files import toml_source
 from zpala.environments.settings import SimulatorProfile
 from zpala.environments.spaces.storage_format import spec_of
 from zpala.errors import ConfigError
+from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.node.setup.build import check_parts
 from zpala.node.setup.machine_plan import Learning, Machine, Workload, plan_machine
@@ -37,6 +39,7 @@ PIXELS = spec_of("task", SCREEN, CHOICE)
 CONTROL = spec_of("task", VECTOR, VECTOR)
 UNBOUNDED = spec_of("task", VECTOR, spaces.Box(-np.inf, np.inf, (1,)))
 TASK = {"environment.id": "Task-v0"}
+FACTORY = {"environment.id": "tests.environments.test_batched:Counters"}
 SUBCLASS = """
 import zpala
 class Mine(zpala.A2C):
@@ -95,6 +98,44 @@ def test_a_named_algorithm_or_no_preset_gives_the_plain_defaults(given, env):
     assert chosen(PIXELS, given | {"environment.id": env}).values() == load_config(None, {}).values() | {
         "environment.id": env
     }
+
+
+@pytest.mark.parametrize(
+    ("given", "preset", "num_envs"),
+    [
+        ({"environment.id": "CartPole-v1"}, None, 16),
+        ({"environment.id": "CartPole-v1", "environment.num_envs": 64}, "batched", 64),
+        (FACTORY, "batched", 256),
+        (FACTORY | {"environment.num_envs": 8}, None, 8),
+        (FACTORY | {"environment.num_envs": 8192, "algorithm.name": "ppo"}, "batched", 8192),
+        (FACTORY | {"environment.num_envs": 8192, "algorithm.name": "a2c"}, None, 8192),
+        ({"environment.id": "tests.rl.scripted:make_vector", "environment.num_envs": 64}, None, 64),
+    ],
+)
+def test_a_batched_simulator_gets_its_preset_and_one_node(given, preset, num_envs):
+    spec = specification(load_config(None, given).environment)
+    config = chosen(spec, given)
+    assert (config.preset, config.environment.num_envs) == (preset, num_envs)
+    if preset:
+        assert config.values() == load_config(None, given | {"preset": preset}).values()
+        workload = Workload(config, spec, 0, SimulatorProfile())
+        assert plan_machine(Machine(32, 0, 2**40), workload, Learning(OwnRollouts, 1e-5)).nodes == 1
+
+
+@pytest.mark.parametrize("named", [{}, {"algorithm.name": "ppo"}])
+@pytest.mark.parametrize("preset", [None, "batched"])
+def test_a_run_on_a_batched_simulator_continues_with_or_without_the_preset(named, preset):
+    spec = replace(CONTROL, is_batched=True)
+    given = FACTORY | named | {"environment.num_envs": 64}
+    first = with_task_preset(load_config(None, given), preset)
+    run = start_run(launch_of(first, spec, task_preset=preset))
+    config = repeated(spec, given)
+    assert (config.preset, config.algorithm) == (preset, first.algorithm)
+    assert choose_run(launch_of(config, spec), ResumeMode.UNFINISHED) == run
+
+
+def test_ppo_declines_the_presets_of_other_tasks():
+    assert chosen(CONTROL, {"algorithm.name": "ppo"}).preset is chosen(PIXELS, {"algorithm.name": "ppo"}).preset is None
 
 
 def test_no_preset_wins_over_that_of_the_run_file():

@@ -178,7 +178,7 @@ def skipped_preflight(config: Config) -> EnvPreflightReport:
         f"with --no-preflight, the task chooses no preset. For images, add --preset {IMAGE_PRESET}, "
         f"and for continuous actions --preset {CONTINUOUS_PRESET}"
     )
-    facts = [advice] if config.given.is_preset_open else []
+    facts = [advice] if config.given.is_preset_open and config.given.leaves_preset else []
     return EnvPreflightReport(manifest=make_manifest(with_task_preset(config, None), None), facts=facts)
 
 

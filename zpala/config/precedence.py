@@ -1,7 +1,8 @@
 """Merges the settings of a run from their sources.
 
 Precedence: command line > run file > preset > default. The task chooses the preset, unless the user names a preset or
-an algorithm. Every other setting changes only itself, and those that ``DERIVED`` lists for it.
+an algorithm; see ``GivenSettings.accepted``. Every other setting changes only itself, and those that ``DERIVED`` lists
+for it.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from pydantic import ValidationError
 
 from zpala.config.cli_options import TABLES, command_line_source, setting_names, with_separate_entries
 from zpala.config.sections import GIVEN_TABLE, NO_PRESET, Config, fields
-from zpala.config.settings_source import GivenSettings, SettingsSource
+from zpala.config.settings_source import BATCHED_PRESET, GivenSettings, SettingsSource
 from zpala.config.toml_files import file_source, preset_source
 from zpala.config.validation import check_source, explain_invalid_value
 from zpala.environments.settings import EnvironmentConfig
@@ -91,7 +92,8 @@ def load_config(
     leaves_preset = "preset" not in user.values and ("algorithm.name" not in user.values or extends_a2c(name))
     given = GivenSettings(user, leaves_preset)
     if not leaves_preset:
-        return _resolve(user, given, preset)
+        names_only_ppo = name == "ppo" and "preset" not in user.values and not _is_atari(user)
+        return _resolve(user, replace(given, is_preset_open=names_only_ppo), preset)
     if _is_atari(user) and "run.init_from" not in user.values:
         return _resolve(user, given, IMAGE_PRESET)
     given = replace(given, is_preset_open=True)
@@ -147,7 +149,7 @@ def _resolve(user: SettingsSource, given: GivenSettings, preset: object, *, is_s
     if preset is not None:
         sources = _without_values_for_others(sources, label, algorithm)
         values = _adapt_atari_preset(sources[1].values, user, algorithm)
-        if given.leaves_preset:
+        if given.leaves_preset and preset != BATCHED_PRESET:  # That preset was written for no particular task.
             values = _adapt_task_preset(values, user, name, algorithm)
         if "environment.num_envs" in given.source.values:  # The plan must keep the user's number.
             values = {key: value for key, value in values.items() if key not in DERIVED["environment.num_envs"]}

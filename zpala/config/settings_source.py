@@ -3,6 +3,8 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+BATCHED_PRESET = "batched"
+
 
 @dataclass(frozen=True, slots=True)
 class SettingsSource:
@@ -30,9 +32,18 @@ class GivenSettings:
     Attributes:
         source: The values as the user wrote them. Each entry of a table has its own name: "environment.args.size".
         leaves_preset: Whether the user has named neither a preset nor an algorithm, except a subclass of A2C.
-        is_preset_open: Whether the choice of the preset still waits for the spaces of the task.
+        is_preset_open: Whether the choice of the preset still waits for the spaces of the task. Without
+            ``leaves_preset``, the user has named only PPO.
     """
 
     source: SettingsSource = field(default=SettingsSource("", {}, {}), compare=False)
     leaves_preset: bool = field(default=False, compare=False)
     is_preset_open: bool = field(default=False, compare=False)
+
+    def accepted(self, task_preset: str | None) -> str | None:
+        """Returns ``task_preset`` if it applies to these settings, or else None.
+
+        Naming PPO declines all presets except that of batched simulators, for which PPO's defaults are far too slow.
+        """
+        applies = self.leaves_preset or (self.is_preset_open and task_preset == BATCHED_PRESET)
+        return task_preset if applies else None

@@ -7,10 +7,12 @@ depends on nothing that is measured, so all nodes make the same one. An Atari id
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from zpala.config.precedence import IMAGE_PRESET, with_preset
 from zpala.config.sections import Config
+from zpala.config.settings_source import BATCHED_PRESET
 
 if TYPE_CHECKING:
     from zpala.rl.spec import EnvironmentSpec
@@ -19,16 +21,28 @@ CONTINUOUS_PRESET = "sac-simulator"
 # SAC needs bounded actions, and a replay buffer of a million observations.
 CONTINUOUS_PRESET_WITHOUT_REPLAY = "ppo-mujoco"
 REPLAYED_BYTES_MAX = 2_000
+# A vector environment with fewer environments may well be a slow simulator, whose env_steps are expensive.
+BATCHED_ENVS_MIN = 64
+_PURPOSES = {IMAGE_PRESET: "images", BATCHED_PRESET: "a batched simulator"}
 
 
 def preset_for(config: Config, spec: EnvironmentSpec) -> str | None:
-    """Returns the preset that suits the spaces in ``spec``, or None if the plain defaults do."""
+    """Returns the preset that suits the task of ``spec``, or None if the plain defaults do."""
+    from zpala.environments.adapters.create import takes_instance, takes_num_envs
     from zpala.rl.action_spaces import Box
     from zpala.rl.algorithm_lookup import ALGORITHMS
 
     if spec.images:
         return IMAGE_PRESET
-    if not isinstance(spec.actions, Box) or config.algorithm.name not in ALGORITHMS:
+    if config.algorithm.name not in ALGORITHMS:
+        return None
+    if spec.is_batched:
+        # An id also has a single form, and a simulator with an ``Instance`` may need a licence for each environment.
+        env_id = config.environment.id
+        leaves_size = not config.has_given_num_envs and takes_num_envs(env_id) and not takes_instance(env_id)
+        if leaves_size or config.environment.num_envs >= BATCHED_ENVS_MIN:
+            return BATCHED_PRESET
+    if not isinstance(spec.actions, Box):
         return None
     observation_bytes = math.prod(spec.observation_shape) * spec.observation_dtype.itemsize
     suits_sac = spec.actions.is_bounded and observation_bytes <= REPLAYED_BYTES_MAX
@@ -37,11 +51,16 @@ def preset_for(config: Config, spec: EnvironmentSpec) -> str | None:
 
 def with_task_preset(config: Config, preset: str | None) -> Config:
     """Returns ``config`` with the ``preset`` that ``preset_for`` has chosen, if the user has left that choice open."""
-    return with_preset(config, preset) if config.given.is_preset_open else config
+    given = config.given
+    if not given.is_preset_open:
+        return config
+    if given.leaves_preset or given.accepted(preset):
+        return with_preset(config, preset)
+    return config.with_given(replace(given, is_preset_open=False))
 
 
 def describe_preset(config: Config, task_preset: str | None) -> str:
     """Returns the end of a plan's line, which names the preset if it is the one that the task chooses."""
     if config.preset is None or config.preset != task_preset:
         return ""
-    return f"; preset {config.preset} for {'images' if config.preset == IMAGE_PRESET else 'continuous actions'}"
+    return f"; preset {config.preset} for {_PURPOSES.get(config.preset, 'continuous actions')}"

@@ -87,6 +87,8 @@ def with_model_of_source(config: Config) -> Config:
     is_other = "algorithm.name" in given and config.algorithm.label != algorithm
     names: set[str] = set()
     preset = config.preset
+    if not config.given.leaves_preset:
+        preset = preset or config.given.accepted(_preset_of(source))
     if config.given.leaves_preset and (not is_other or algorithm == "a2c"):  # A subclass takes its baseline's.
         preset = _preset_of(source)
         names |= {"algorithm.name", *(name for name in source.given if name.startswith("algorithm."))}
@@ -117,7 +119,9 @@ def _candidates(
     if named is not None:
         runs = [named]
     else:
-        presets = [None, *preset_names()] if config.given.leaves_preset else [config.preset]
+        presets = [None, *filter(config.given.accepted, preset_names())]
+        if not config.given.leaves_preset and config.preset is not None:
+            presets = [config.preset]
         seeds = command.seeds or [config.run.seed]
         variants = [
             config.with_run(seed=seed).model_copy(update={"preset": name}) for seed in seeds for name in presets
@@ -145,7 +149,8 @@ def _has_same_choice(config: Config, run: Manifest) -> bool:
     is_algorithm_named = "algorithm.name" in given.keys() | run.given.keys()
     if is_algorithm_named and config.algorithm.label != file_label(run.settings["algorithm.name"]):
         return False
-    if not config.given.leaves_preset and config.preset != run.settings.get("preset"):
+    preset = run.settings.get("preset")
+    if not config.given.leaves_preset and preset != (config.preset or config.given.accepted(preset)):
         return False
     if run.format_version <= 7:
         return not config.given.leaves_preset or has_preset_of_command(run, given)
@@ -167,7 +172,7 @@ def _preset_of(run: Manifest) -> str | None:
 
 
 def _has_other_preset(config: Config, run: Manifest) -> bool:
-    return _preset_of(run) != (run.task_preset if config.given.is_preset_open else config.preset)
+    return _preset_of(run) != (config.given.accepted(run.task_preset) if config.given.is_preset_open else config.preset)
 
 
 def _changed_defaults(config: Config, run: Manifest) -> dict[str, object]:

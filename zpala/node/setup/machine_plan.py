@@ -11,6 +11,7 @@ import math
 from typing import NamedTuple
 
 from zpala.config.sections import Config
+from zpala.config.task_preset import BATCHED_ENVS_MIN
 from zpala.environments.adapters.create import is_vector
 from zpala.environments.settings import SimulatorProfile
 from zpala.environments.stepping.preflight import EMPTY_WORKER_BYTES
@@ -207,6 +208,8 @@ def _limits(machine: Machine, workload: Workload, learning: Learning) -> list[tu
         limits.append((1, "a deterministic run has one node"))
     if not config.gossip.enabled:
         limits.append((1, "gossip.enabled is false"))
+    if _is_batched(workload):
+        limits.append((1, "one node steps all environments of a batched simulator. To try more nodes, use -n"))
     if learning.strategy is not OwnRollouts:
         # Every node makes the whole update, so more nodes only shorten the simulation.
         nodes = FEW_NODES if learning.strategy is SharedBatch else 1
@@ -272,6 +275,13 @@ def _fewest_environments(workload: Workload, run_nodes: int) -> int:
     if config.gossip.enabled and getattr(config.algorithm, "share_steps", False) and not workload.spec.images:
         return 1
     return math.ceil(config.environment.num_envs / (2 * run_nodes))
+
+
+def _is_batched(workload: Workload) -> bool:
+    """Returns whether a node has a large batched simulator. Another node would only add more environments."""
+    config, spec, *_ = workload
+    num_envs = config.node.num_envs or config.environment.num_envs
+    return spec.is_batched and not spec.images and num_envs >= BATCHED_ENVS_MIN
 
 
 def _is_slow(workload: Workload) -> bool:
