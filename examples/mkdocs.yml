@@ -49,6 +49,7 @@ nav:
   - Guides:
       - Environments:
           - guides/slow-simulator.md
+          - guides/batched-simulator.md
           - guides/solvers.md
           - guides/crashes.md
           - guides/many-agents.md
@@ -108,4 +109,5 @@ nav:
       - results/README.md
       - results/papers.md
       - results/simulators.md
+      - results/batched.md
       - results/runtime.md

@@ -11,6 +11,7 @@ from tests.benchmarks import (
     same_run,
     scaling,
 )
+from tests.benchmarks.batched import tables as batched
 from tests.benchmarks.peers import __main__ as peers
 from tests.benchmarks.race import report as race
 from tests.benchmarks.results import RESULTS, Result, read_results, write_table
@@ -45,6 +46,11 @@ def tables() -> dict[str, dict[str, str]]:
             "preset": suite.table(data("suite")),
             "published": papers.mujoco_table(data("published")),
             "same-run": same_run.table(data("same-run")),
+        },
+        "batched.md": {
+            "learning": batched.learning(data("batched")),
+            "speed": batched.speed(data("batched")),
+            "laboratory": batched.laboratory(data("batched")),
         },
         "runtime.md": {
             "faults": bad_nodes.faults_table(data("bad-nodes")),
