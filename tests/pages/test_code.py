@@ -8,6 +8,7 @@ import shlex
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from tests.end_to_end.processes import Processes, log_of
@@ -79,8 +80,18 @@ def test_no_code_is_left_out() -> None:
         "solver.py",
         "control.py",
         "doom.py",
+        "pool.py",
+        "on_jax.py",
+        "points.py",
     }
     assert FILES.keys() == {"corridor.py", "zoo.toml", *guides}
+
+
+def test_the_batched_simulator_of_the_guide_ends_its_episodes(tmp_path: Path) -> None:
+    pool = started(f"{tmp_path}/points.py:Points", 4)
+    episodes = [episode for _ in range(30) for episode in pool.step(np.zeros((4, 2), np.float32))]
+    assert [episode.length for episode in episodes] == [30] * 4
+    assert not pool.warnings
 
 
 def test_the_controller_of_the_guide_reaches_its_target(tmp_path: Path) -> None:

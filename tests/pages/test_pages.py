@@ -197,7 +197,7 @@ def test_constraints_cover_the_direct_dependencies() -> None:
     requirements = [entry for entries in lists for entry in entries if isinstance(entry, str)]
     pinned = set(re.findall(r"(?m)^([\w-]+)\S*[=<]=", (ROOT / "constraints.txt").read_text()))
     for requirement in requirements:
-        name, bound = re.fullmatch(r"([A-Za-z0-9-]+)(?:\[\w+\])?(.*)", requirement).groups()  # type: ignore[union-attr]
+        name, bound = re.fullmatch(r"([A-Za-z0-9-]+)(?:\[[\w-]+\])?(.*)", requirement).groups()  # type: ignore[union-attr]
         assert name.lower() in pinned
         upper = r",<[0-9.]+" if name == "ale-py" else ""  # Its releases can change the scores of games.
         assert re.fullmatch(r">=[0-9.]+" + upper, bound), f"{requirement}: a lower bound only"
