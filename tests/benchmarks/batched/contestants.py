@@ -28,8 +28,8 @@ class Logged(NumpyVector):
 
     def __init__(self, env: Any) -> None:
         super().__init__(env)
-        # skrl's networks take only floats.
-        self.single_observation_space = spaces.Box(-np.inf, np.inf, env.single_observation_space.shape)
+        # skrl's networks take only vectors of floats.
+        self.single_observation_space = spaces.Box(-np.inf, np.inf, (spaces.flatdim(env.single_observation_space),))
         self._running = np.zeros(env.num_envs)
         # Short episodes end first, so the mean waits for at least as many episodes as there are environments.
         self._returns: deque[float] = deque(maxlen=max(100, env.num_envs))
@@ -37,7 +37,7 @@ class Logged(NumpyVector):
 
     def reset(self, **arguments: Any) -> Any:
         observations, info = super().reset(**arguments)
-        return observations.astype(np.float32), info
+        return self._flat(observations), info
 
     def step(self, actions: Any) -> Any:
         observations, rewards, terminated, truncated, info = super().step(actions)
@@ -49,7 +49,12 @@ class Logged(NumpyVector):
             self._log_at = now + LOG_INTERVAL_S
             with open(os.environ[LOG_VARIABLE], "a", encoding="utf-8") as log:
                 print(json.dumps([now, float(np.mean(self._returns))]), file=log)
-        return observations.astype(np.float32), rewards, terminated, truncated, info
+        if "final_observation" in info:
+            info["final_observation"] = self._flat(info["final_observation"])
+        return self._flat(observations), rewards, terminated, truncated, info
+
+    def _flat(self, observations: Any) -> Any:
+        return observations.reshape(self.num_envs, -1).astype(np.float32)
 
 
 def make(num_envs: int, seed: int, task: str) -> Logged:
