@@ -49,6 +49,7 @@ nav:
   - Guides:
       - Environments:
           - guides/slow-simulator.md
+          - guides/batched-simulator.md
           - guides/solvers.md
           - guides/crashes.md
           - guides/many-agents.md
@@ -109,4 +110,5 @@ nav:
       - results/README.md
       - results/papers.md
       - results/simulators.md
+      - results/batched.md
       - results/runtime.md
