@@ -34,12 +34,15 @@ class Logged(NumpyVector):
         # Short episodes end first, so the mean waits for at least as many episodes as there are environments.
         self._returns: deque[float] = deque(maxlen=max(100, env.num_envs))
         self._log_at = 0.0
+        self._actions = env.single_action_space
 
     def reset(self, **arguments: Any) -> Any:
         observations, info = super().reset(**arguments)
         return self._flat(observations), info
 
     def step(self, actions: Any) -> Any:
+        if isinstance(self._actions, spaces.Box):  # skrl doesn't clip, and would pay for actions beyond the bounds.
+            actions = actions.clip(self._actions.low, self._actions.high)
         observations, rewards, terminated, truncated, info = super().step(actions)
         self._running += rewards
         ended = np.logical_or(terminated, truncated)
