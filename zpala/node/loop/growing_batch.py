@@ -10,11 +10,7 @@ achieves limit its learning rate. ``ExchangeQuota`` in ``gossip/partners.py`` pa
 
 A step is meant for the average, and is far too long for the small batch from which it came. So a node with peers delays
 each step by one update (``Optimizer.delay_steps``). Its snapshots contain the step at once, and an exchange usually
-averages it before the node acts with it.
-
-A node whose algorithm corrects for lag, as on a GPU, may change its model between collecting and learning. So it holds
-all steps of an update while it collects the next rollout, and then adds them together with the exchanges that have
-averaged them (``Optimizer.holds_steps``). Its gradients then come from the newest average, and not from its own steps.
+averages it before the node acts with it. Of an update with several optimiser steps, only the last one waits for that.
 """
 
 import math
