@@ -132,8 +132,8 @@ def test_a_budget_in_steps_limits_the_nodes_and_more_get_their_cost(task, settin
     machine = Machine(16, 0, 64 * GB)
     learning = learning_on(machine, workload)
     assert plan_machine(machine, workload, learning).nodes == nodes
-    assert not describe_cost(nodes, workload, learning)
-    assert "--total-env-steps 5000000" in describe_cost(8, workload, learning)[0]
+    assert not describe_cost(nodes, machine, workload, learning)
+    assert "--total-env-steps 5000000" in describe_cost(8, machine, workload, learning)[0]
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,19 @@ def test_a_budget_in_steps_limits_the_nodes_and_more_get_their_cost(task, settin
 )
 def test_nodes_have_no_cost_in_steps_with_a_time_a_target_or_a_shared_batch(task, settings):
     workload = workload_of(task, settings)
-    assert not describe_cost(32, workload, learning_on(LARGE, workload))
+    assert not describe_cost(32, LARGE, workload, learning_on(LARGE, workload))
+
+
+@pytest.mark.parametrize(
+    ("gpus", "nodes", "advises"), [(8, None, True), (2, None, False), (8, 1, False), (1, 8, True), (0, 8, False)]
+)
+def test_a_run_takes_two_gpus_and_further_ones_get_the_advice_of_a_study(gpus, nodes, advises):
+    workload = workload_of("breakout", {"run.time": "1h"})
+    machine = Machine(128, gpus, 512 * GB)
+    learning = learning_on(machine, workload)
+    plan = plan_machine(machine, workload, learning, nodes)
+    assert plan.nodes == (nodes or 2)
+    assert ("--seeds" in "".join(describe_cost(plan.nodes, machine, workload, learning))) == advises
 
 
 def test_a_budget_in_steps_that_leaves_a_few_cores_idle_names_the_alternatives():

@@ -44,9 +44,10 @@ class LocalPlanner:
 
     def describe_share(self, nodes: int, cores_per_node: int) -> list[str]:
         """Returns the lines of the plan for a run that has only a share of this machine."""
-        share = self.machine._replace(cores=min(self.machine.cores, nodes * cores_per_node))
+        cores, gpus = min(self.machine.cores, nodes * cores_per_node), min(self.machine.gpus, nodes)
+        share = self.machine._replace(cores=cores, gpus=gpus)
         plan = plan_machine(share, self.workload, self.learning, nodes)
-        return [describe_plan(plan, share, self.workload), *describe_cost(nodes, self.workload, self.learning)]
+        return [describe_plan(plan, share, self.workload), *describe_cost(nodes, share, self.workload, self.learning)]
 
     def describe(self, nodes: int) -> list[str]:
         """Returns the lines that tell the user how ``nodes`` nodes will use this machine."""
@@ -55,7 +56,7 @@ class LocalPlanner:
         allowed = self.default_nodes()
         advice = f"To use more, give -n {allowed} (in Python, nodes={allowed})" if allowed > nodes else ""
         idle = describe_idle_cores(plan, default, self.machine, self.workload, advice)
-        cost = describe_cost(nodes, self.workload, self.learning)
+        cost = describe_cost(nodes, self.machine, self.workload, self.learning)
         return [describe_plan(plan, self.machine, self.workload), *idle, *cost]
 
 

@@ -29,6 +29,11 @@ NODES_MAX = 16  # On Atari, more nodes save little time.
 # PPO learns some tasks worse with more than 64 simulators.
 FEW_NODES = 4
 NODES_PER_GPU = 4  # for nodes that can keep only a few cores busy
+GPU_NODES_MAX = 2  # for nodes whose games fill their cores. On Breakout, eight gain little over one.
+FURTHER_GPUS = (
+    f"more than {GPU_NODES_MAX} GPU nodes gain little in one run. "
+    "Use further GPUs for a study, such as zpala launch --seeds 1-4"
+)
 GAMES_MAX = 64  # More games would mean more optimiser steps between two exchanges.
 LONE_GAMES_MAX = 96  # Two groups keep 16 cores busy while the third gets its actions. More would only add lag.
 GROUP_GAMES = 32  # Each step of a group holds the GIL equally long, so groups are large.
@@ -125,7 +130,7 @@ def plan_node(
     elif simulator.can_share and _is_slow(workload) and parallel >= WORKERS_MIN and not spec.images:
         workers = parallel
     environments = given_envs or own_environments(config.with_workers(workers), spec, run_nodes, cores)
-    if given_envs is None and has_gpu and _fills_cores(workload):
+    if given_envs is None and has_gpu and fills_cores(workload):
         environments = _games_for(config, cores, run_nodes, environments)
     threads = cores if spec.images else 1
     if config.node.threads != "auto":
@@ -224,8 +229,8 @@ def _limits(machine: Machine, workload: Workload, learning: Learning) -> list[tu
         limits.append((FEW_NODES, "the algorithm's learning rate doesn't grow with more nodes"))
     if step_s is None and not workload.workers:
         limits.append((FEW_NODES, "the cost of a step is unknown. To try more nodes, use -n"))
-    if machine.gpus and _fills_cores(workload):
-        limits.append((machine.gpus, "each GPU has one node"))
+    if machine.gpus and fills_cores(workload):
+        limits += [(machine.gpus, "each GPU has one node"), (GPU_NODES_MAX, FURTHER_GPUS)]
     elif machine.gpus:
         limits.append((NODES_PER_GPU * machine.gpus, f"a GPU serves {NODES_PER_GPU} nodes. Compare with --device cpu"))
     limits.append((NODES_MAX, f"more than {NODES_MAX} nodes gain little"))
@@ -238,7 +243,7 @@ def _limits(machine: Machine, workload: Workload, learning: Learning) -> list[tu
     return limits
 
 
-def _fills_cores(workload: Workload) -> bool:
+def fills_cores(workload: Workload) -> bool:
     """Returns whether a single node with a GPU can keep many cores busy: its Atari games step during its updates."""
     config = workload.config.with_workers(workload.workers)
     return workload.spec.atari and is_vector(config.environment) and overlaps(config, has_gpu=True)

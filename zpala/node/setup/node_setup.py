@@ -296,7 +296,7 @@ class NodeSetup:
         nodes = min(default.nodes, most * plan.nodes // len(self.peers.hosts))
         advice = "" if has_enough or nodes <= plan.nodes else self._how_to_get(nodes, machine.cores)
         idle = describe_idle_cores(plan, default, machine, self._workload, advice)
-        return [line, *idle, *describe_cost(len(self.peers.hosts), self._workload, learning)]
+        return [line, *idle, *describe_cost(len(self.peers.hosts), machine, self._workload, learning)]
 
     def _how_to_get(self, nodes: int, cores: int) -> str:
         """Returns the instruction for running ``nodes`` nodes on the ``cores`` cores of this machine or allocation."""

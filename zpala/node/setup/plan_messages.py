@@ -3,12 +3,15 @@
 from zpala.config.task_preset import describe_preset, preset_for
 from zpala.node.setup.machine_plan import (
     BUDGET_PER_NODE,
+    FURTHER_GPUS,
+    GPU_NODES_MAX,
     SMALL_BUDGET,
     Learning,
     Machine,
     MachinePlan,
     Workload,
     busy_cores,
+    fills_cores,
     nodes_for_budget,
 )
 
@@ -47,8 +50,14 @@ def describe_idle_cores(
     return [line]
 
 
-def describe_cost(nodes: int, workload: Workload, learning: Learning) -> list[str]:
-    """Returns a line on the cost of a run's ``nodes`` if its budget suits fewer, unless it ends at a target."""
+def describe_cost(nodes: int, machine: Machine, workload: Workload, learning: Learning) -> list[str]:
+    """Returns a line on the cost of a run's ``nodes`` if fewer GPUs suffice, or if its budget suits fewer nodes.
+
+    The budget of a run that ends at a target says nothing about its length.
+    """
+    has_gpu_games = machine.gpus > 0 and fills_cores(workload)
+    if has_gpu_games and (nodes > GPU_NODES_MAX or nodes == GPU_NODES_MAX < machine.gpus):
+        return [f"{PLAN_PREFIX}{FURTHER_GPUS}"]
     suited = nodes_for_budget(workload, learning)
     if suited is None or nodes <= suited or workload.config.run.targets:
         return []
