@@ -56,7 +56,7 @@ MACHINES = [Machine(cores, gpus, 4 * cores * GB) for cores, gpus in [(2, 0), (8,
 MACHINES += [Machine(cores, gpus, 4 * cores * GB) for cores, gpus in [(8, 1), (32, 1), (128, 4)]]
 # Nodes, and each node's threads and workers, on each of the ``MACHINES``.
 PLANS = {
-    "breakout": "2 1 0 | 8 1 0 | 16 2 0 | 16 8 0 | 1 8 0 | 1 32 0 | 4 32 0",
+    "breakout": "2 1 0 | 8 1 0 | 16 2 0 | 16 8 0 | 1 8 0 | 1 32 0 | 2 64 0",
     "dqn, atari": "1 2 0 | 4 2 0 | 16 2 0 | 16 8 0 | 4 2 0 | 4 8 0 | 16 8 0",
     "a2c, cartpole": "2 1 0 | 8 1 0 | 16 1 0 | 16 1 0 | 4 1 0 | 4 1 0 | 16 1 0",
     "ppo, cartpole": "1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0",

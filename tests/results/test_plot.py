@@ -6,6 +6,7 @@ import re
 import sys
 import tracemalloc
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,7 @@ from zpala.runs.absent_nodes import Evaluators
 from zpala.runs.directory import NodeDirectory, create_node_directory
 from zpala.runs.manifest import add_revision, make_manifest
 
-SPEC = environment_spec("CartPole-v1")
+SPEC = replace(environment_spec("CartPole-v1"), is_batched=False)
 HEADER = "label,run,node,time_s,env_steps,cluster_env_steps,return,return_count,cluster_return,sps\n"
 PNG = b"\x89PNG\r\n\x1a\n"
 

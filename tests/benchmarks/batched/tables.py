@@ -15,7 +15,7 @@ def speed(results: list[Result]) -> str:
     runs = select(results, measure="speed")
     now = [run for run in runs if run["commit"] != BEFORE]
     series = {
-        "A2C's defaults, with Python for each episode": select(runs, commit=BEFORE),
+        "A2C's defaults, commit 276d51a5": select(runs, commit=BEFORE),
         "A2C's defaults": select(now, preset="none"),
         "`batched`": select(now, preset=None),
     }
