@@ -56,7 +56,7 @@ MACHINES = [Machine(cores, gpus, 4 * cores * GB) for cores, gpus in [(2, 0), (8,
 MACHINES += [Machine(cores, gpus, 4 * cores * GB) for cores, gpus in [(8, 1), (32, 1), (128, 4)]]
 # Nodes, and each node's threads and workers, on each of the ``MACHINES``.
 PLANS = {
-    "breakout": "2 1 0 | 8 1 0 | 16 2 0 | 16 8 0 | 1 8 0 | 1 32 0 | 2 64 0",
+    "breakout": "2 1 0 | 8 1 0 | 16 2 0 | 16 8 0 | 1 8 0 | 1 32 0 | 4 32 0",
     "dqn, atari": "1 2 0 | 4 2 0 | 16 2 0 | 16 8 0 | 4 2 0 | 4 8 0 | 16 8 0",
     "a2c, cartpole": "2 1 0 | 8 1 0 | 16 1 0 | 16 1 0 | 4 1 0 | 4 1 0 | 16 1 0",
     "ppo, cartpole": "1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0 | 1 1 0",
@@ -145,16 +145,11 @@ def test_nodes_have_no_cost_in_steps_with_a_time_a_target_or_a_shared_batch(task
     assert not describe_cost(32, LARGE, workload, learning_on(LARGE, workload))
 
 
-@pytest.mark.parametrize(
-    ("gpus", "nodes", "advises"), [(8, None, True), (2, None, False), (8, 1, False), (1, 8, True), (0, 8, False)]
-)
-def test_a_run_takes_two_gpus_and_further_ones_get_the_advice_of_a_study(gpus, nodes, advises):
+@pytest.mark.parametrize(("gpus", "nodes", "advises"), [(8, 8, True), (1, 8, True), (8, 2, False), (0, 8, False)])
+def test_many_gpu_nodes_get_the_advice_of_a_study(gpus, nodes, advises):
     workload = workload_of("breakout", {"run.time": "1h"})
     machine = Machine(128, gpus, 512 * GB)
-    learning = learning_on(machine, workload)
-    plan = plan_machine(machine, workload, learning, nodes)
-    assert plan.nodes == (nodes or 2)
-    assert ("--seeds" in "".join(describe_cost(plan.nodes, machine, workload, learning))) == advises
+    assert ("--seeds" in "".join(describe_cost(nodes, machine, workload, learning_on(machine, workload)))) == advises
 
 
 def test_a_budget_in_steps_that_leaves_a_few_cores_idle_names_the_alternatives():
@@ -313,6 +308,7 @@ def test_small_networks_for_vectors_stay_on_the_cpu(task: str, settings: dict[st
         (16, 1, {"environment.num_envs": 128}, "1 node, 128 games, 4 groups"),
         (2, 1, {}, "1 node, 16 games, 2 groups"),
         (64, 2, {}, "2 node, 64 games, 2 groups"),
+        (128, 8, {}, "8 node, 32 games, 2 groups"),
         (16, 1, {"environment.num_envs": 48}, "1 node, 48 games, 2 groups"),
         (16, 1, {"environment.num_envs": 16}, "1 node, 16 games, 2 groups"),
         (16, 1, {"run.deterministic": True}, "1 node, 16 games, 2 groups"),

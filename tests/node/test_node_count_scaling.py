@@ -175,3 +175,31 @@ def test_peers_get_each_step_one_update_before_the_node_acts_with_it() -> None:
     scaling.restart()  # A peer's model has replaced this node's, so the delayed step must not reach it.
     update(peers=1)
     torch.testing.assert_close(node.flat.parameters, before)
+
+
+def test_a_node_with_several_steps_per_update_holds_them_until_it_learns_from_the_next_rollout():
+    settings = {"algorithm.optimizer": "soap", "algorithm.envs_per_step": 2, "environment.num_envs": 4}
+    config = load_config(None, settings | {"network.hidden_sizes": [8]})
+    node = create_algorithm(config, spec_of("CartPole-v1"), 0, torch.device("cpu"))
+    model = TrainingStateAdapter(TrainingState(node))
+    scaling = GrowingBatchScaling(node, environment_share=1.0)
+    link = SimpleNamespace(view=ClusterView(live=7), applied=[])
+    start = node.flat.parameters.clone()
+    snapshot = torch.empty_like(start)
+
+    def average_with_a_peer_at_the_start():
+        model.add((start - snapshot) / 2)
+        link.applied = [ApplyAveragingDelta(sequence=1, buffer=0, rank=1, peer_version=1, distance=0.01)]
+
+    link.add_arrived_deltas = average_with_a_peer_at_the_start
+    assert scaling.begin(link) == 1.0
+    for _ in range(node.steps_per_update):
+        node.optimizer.step(node.flat.parameters, torch.ones_like(start), 1.0, is_clipped=True)
+    model.copy_parameters(snapshot)
+    assert torch.equal(node.flat.parameters, start)
+    assert not torch.equal(snapshot, start)
+
+    scaling.begin_learning(link)
+    torch.testing.assert_close(node.flat.parameters, (start + snapshot) / 2)
+    link.applied = []
+    assert scaling.begin(link) > 1.0, "the exchange counts, although the last averaging has applied none"

@@ -211,6 +211,7 @@ def test_an_update_on_a_gpu_needs_few_waits_and_few_operations_outside_of_graphs
     model = TrainingStateAdapter(TrainingState(node.algorithm))
     buffer = torch.zeros(node.algorithm.flat.numel, pin_memory=True)
     node.algorithm.optimizer.delay_steps(has_peers)
+    node.algorithm.optimizer.holds_steps = has_peers
     node.algorithm.optimizer.lr_multiplier = 2.0 if has_peers else 1.0
     node.trained(6)
     cuda.waits.clear()

@@ -116,6 +116,13 @@ def test_the_returns_of_the_planned_nodes():
         assert mean_and_error(run) <= numbers(section("budgets"))
 
 
+def test_the_return_of_eight_gpu_nodes():
+    (run,) = pages.data("gpu-nodes")
+    assert {f"{fmean(run['sampled']):.1f}", f"{race.standard_error(run['sampled']):.1f}"} <= numbers(
+        section("gpu-nodes")
+    )
+
+
 def test_the_suspicions_of_healthy_nodes() -> None:
     runs = [run for run in pages.data("bad-nodes") if run["arm"].split(":")[1] in ("none", "events")]
     assert not any(run["outvoted"] or run["repairs"] for run in runs)

@@ -240,12 +240,18 @@ class GossipConnection:
         self._buffers.changed = True
         if not self._staleness_is_auto:
             self._count_step()
+        if self.add_arrived_deltas():
+            self._publish(progress)
+
+    def add_arrived_deltas(self) -> bool:
+        """Applies averaging deltas, and returns whether the node averages now. Like ``average``, it loads no state."""
         self.applied.clear()
         while not self.proxy.events.empty():
             self._handle_event(self.proxy.events.get_nowait())
-        if self.view.live and self._buffers.peer_state is None:
+        averages = self.view.live > 0 and self._buffers.peer_state is None
+        if averages:
             self._add_deltas()
-            self._publish(progress)
+        return averages
 
     def serve(self, progress: ProcessProgress, rollout_env_steps: int) -> None:
         """Serves peers' requests for the training state, and reports ``progress``, during a long rollout or update.

@@ -44,8 +44,7 @@ class LocalPlanner:
 
     def describe_share(self, nodes: int, cores_per_node: int) -> list[str]:
         """Returns the lines of the plan for a run that has only a share of this machine."""
-        cores, gpus = min(self.machine.cores, nodes * cores_per_node), min(self.machine.gpus, nodes)
-        share = self.machine._replace(cores=cores, gpus=gpus)
+        share = self.machine._replace(cores=min(self.machine.cores, nodes * cores_per_node))
         plan = plan_machine(share, self.workload, self.learning, nodes)
         return [describe_plan(plan, share, self.workload), *describe_cost(nodes, share, self.workload, self.learning)]
 

@@ -289,7 +289,7 @@ class NodeConfig(Section):
         0,
         ge=0,
         description="With a GPU and overlap, play at least this number of Atari games for each core, but at most 96 "
-        "in all, or 64 with peers. A preset's value doesn't apply if you give a number of environments.",
+        "in all, or fewer with peers. A preset's value doesn't apply if you give a number of environments.",
     )
     threads: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         "auto",

@@ -18,6 +18,9 @@ class LearningRateScaling(Protocol):
     def begin(self, link: GossipLink) -> float:
         """Returns the learning rate's multiplier. It is called after gossip averaging, and before local learning."""
 
+    def begin_learning(self, link: GossipLink) -> None:
+        """Is called between collecting a rollout and learning from it, and may change the model."""
+
     def restart(self) -> None:
         """Forgets all that belongs to the model which a peer's has replaced."""
 
@@ -56,6 +59,9 @@ class OwnRollouts(Strategy):
         has_learned = sampler.learn(min(self.steps.waiting.total(), self.needed), sampler.time_left)
         sampler.finish_steps(0.0 if has_learned else TURN_S)
         return False
+
+    def begin_learning(self, link: GossipLink) -> None:
+        self._scaling.begin_learning(link)
 
     def stepped(self, link: GossipLink) -> None:
         if self._averages_each_step:

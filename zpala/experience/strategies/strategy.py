@@ -6,6 +6,7 @@ A *round* collects the transitions for one update. The training loop calls a str
     while the run goes on:
         factor = strategy.begin_round(link)
         while not strategy.advance(sampler, link): ...    # In lock step, the collector fills a rollout by itself.
+        strategy.begin_learning(link)
         learn from strategy.batch(), with ``factor`` times the learning rate
             after each optimiser step: strategy.stepped(link)
         strategy.commit(batch, link, learning_s)
@@ -79,6 +80,9 @@ class GossipLink(Protocol):
     def average(self) -> None:
         """Averages parameters with the peers between two optimiser steps on one rollout, without blocking."""
 
+    def add_arrived_deltas(self) -> None:
+        """Applies the exchanges that have ended since the last averaging, without blocking."""
+
     def listen(self, wait_s: float) -> None:
         """Applies gossip averaging, loads any requested peer's model, and queues peers' transitions for learning.
 
@@ -137,6 +141,9 @@ class Strategy(ABC):
     @abstractmethod
     def advance(self, sampler: EnvironmentStepper, link: GossipLink) -> bool:
         """Returns True if ``batch()`` is ready for an update. Otherwise it collects briefly, and returns False."""
+
+    def begin_learning(self, link: GossipLink) -> None:  # noqa: B027 - optional
+        """Is called between collecting a rollout and learning from it."""
 
     def stepped(self, link: GossipLink) -> None:  # noqa: B027 - optional
         """A hook that is called after each optimiser step."""

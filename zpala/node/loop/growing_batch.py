@@ -10,7 +10,11 @@ achieves limit its learning rate. ``ExchangeQuota`` in ``gossip/partners.py`` pa
 
 A step is meant for the average, and is far too long for the small batch from which it came. So a node with peers delays
 each step by one update (``Optimizer.delay_steps``). Its snapshots contain the step at once, and an exchange usually
-averages it before the node acts with it. Of an update with several optimiser steps, only the last one waits for that.
+averages it before the node acts with it.
+
+A node whose algorithm corrects for lag, as on a GPU, may change its model between collecting and learning. Among
+``MANY_NODES``, it holds all steps of an update while it collects the next rollout, and then adds them together with the
+exchanges that have averaged them (``Optimizer.holds_steps``). So its gradients come from the newest average.
 """
 
 import math
@@ -18,6 +22,7 @@ import math
 # The highest factor of the learning rate with one exchange per update. It is tuned for 16 nodes of pala on Breakout,
 # and higher values are untested.
 FACTOR_AT_ONE_EXCHANGE = 12.0
+MANY_NODES = 3  # Two nodes learn well without holding their steps, which are only twice as long as one node's.
 
 
 def environments_per_node(num_envs: int, nodes: int) -> int:

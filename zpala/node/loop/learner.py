@@ -78,6 +78,7 @@ class Learner:
         self._state_loads = self._link.connection.state_loads
         self._updates.begin(lr_factor=self._strategy.begin_round(self._link))
         rollout, batch = self._collector.collect(self._link, self._while_collecting)
+        self._strategy.begin_learning(self._link)
         learning_s = self._updates.learn(rollout)
         self._strategy.commit(batch, self._link, learning_s)
 

@@ -80,14 +80,15 @@ class GrowingBatchScaling:
     """Sets the learning rate's multiplier by the live nodes and the exchanges per update, and warns if those are few.
 
     This node has the fraction ``environment_share`` of ``num_envs``. The gradient clipping threshold is the configured
-    ``max_grad_norm`` times the number of live nodes. While the node has peers, its optimiser delays its steps. If an
-    update has several optimiser steps, each counts as one update here.
+    ``max_grad_norm`` times the number of live nodes. While the node has peers, its optimiser delays or holds its steps.
+    If an update has several optimiser steps, each counts as one update here.
     """
 
     def __init__(self, algorithm: Algorithm, environment_share: float) -> None:
         self._algorithm = algorithm
         self._environment_share = environment_share
         self._nodes = 1
+        self._early_exchanges = 0  # those that ``begin_learning`` has applied in this round
         self._recent_exchanges = 0.0  # a moving average per update, which starts at 0 so that the rate rises gradually
         # These two count since the last report, or since the number of live nodes has changed.
         self._updates = 0
@@ -101,7 +102,9 @@ class GrowingBatchScaling:
             self._algorithm.max_grad_norm.fill_(nodes * self._algorithm.settings.max_grad_norm)
             self._updates = self._exchanges = 0
         self._algorithm.optimizer.delay_steps(nodes > 1)
-        exchanges = len(link.applied) / self._algorithm.steps_per_update
+        self._algorithm.optimizer.holds_steps = self._algorithm.corrects_lag and nodes >= growing_batch.MANY_NODES
+        exchanges = (self._early_exchanges + len(link.applied)) / self._algorithm.steps_per_update
+        self._early_exchanges = 0
         self._recent_exchanges += EXCHANGE_SMOOTHING * (exchanges - self._recent_exchanges)
         self._exchanges += exchanges
         self._updates += 1
@@ -110,6 +113,14 @@ class GrowingBatchScaling:
             self._updates = self._exchanges = 0
         factor = self._algorithm.optimizer.lr_multiplier = self._factor(self._recent_exchanges)
         return factor
+
+    def begin_learning(self, link: GossipLink) -> None:
+        """If the optimiser holds steps, adds them to the model, with the exchanges that have averaged them."""
+        optimizer = self._algorithm.optimizer
+        if optimizer.holds_steps:
+            link.add_arrived_deltas()
+            self._early_exchanges = len(link.applied)
+            optimizer.release()
 
     def restart(self) -> None:
         """Drops the delayed step, which belongs to the parameters that a peer's have replaced."""
@@ -165,6 +176,9 @@ class CubeRootScaling:
             self._algorithm.max_grad_norm.fill_(nodes * self._algorithm.settings.max_grad_norm)
         self._nodes = nodes
         return math.cbrt(nodes) * math.sqrt(min(1.0, nodes * self._environment_share))
+
+    def begin_learning(self, link: GossipLink) -> None:
+        """Does nothing, because no step is delayed."""
 
     def restart(self) -> None:
         """Does nothing, because the factor doesn't depend on the model."""

@@ -51,6 +51,10 @@ class NodeGossipLink:
         self._report_magnitudes()
         self.connection.average(self._reported)
 
+    def add_arrived_deltas(self) -> None:
+        with self._report.timed("gossip"):
+            self.connection.add_arrived_deltas()
+
     def may_save(self) -> bool:
         """Returns whether the model is plausible enough for a checkpoint, once its last update has been judged."""
         if not self.view.verdict.is_faulty:

@@ -18,6 +18,7 @@ from zpala.environments.stepping.preflight import EMPTY_WORKER_BYTES
 from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.strategy import Strategy
+from zpala.node.loop.growing_batch import MANY_NODES
 from zpala.node.loop.node_count_scaling import own_environments, scales_with_nodes
 from zpala.node.setup.build import NODE_BYTES, overlaps
 from zpala.rl.algorithm_lookup import find_algorithm
@@ -29,12 +30,8 @@ NODES_MAX = 16  # On Atari, more nodes save little time.
 # PPO learns some tasks worse with more than 64 simulators.
 FEW_NODES = 4
 NODES_PER_GPU = 4  # for nodes that can keep only a few cores busy
-GPU_NODES_MAX = 2  # for nodes whose games fill their cores. On Breakout, eight gain little over one.
-FURTHER_GPUS = (
-    f"more than {GPU_NODES_MAX} GPU nodes gain little in one run. "
-    "Use further GPUs for a study, such as zpala launch --seeds 1-4"
-)
 GAMES_MAX = 64  # More games would mean more optimiser steps between two exchanges.
+MANY_NODES_GAMES_MAX = 32  # Many nodes take longer steps, so fewer of them fit between two exchanges.
 LONE_GAMES_MAX = 96  # Two groups keep 16 cores busy while the third gets its actions. More would only add lag.
 GROUP_GAMES = 32  # Each step of a group holds the GIL equally long, so groups are large.
 GAME_BYTES = 3_300_000
@@ -230,7 +227,7 @@ def _limits(machine: Machine, workload: Workload, learning: Learning) -> list[tu
     if step_s is None and not workload.workers:
         limits.append((FEW_NODES, "the cost of a step is unknown. To try more nodes, use -n"))
     if machine.gpus and fills_cores(workload):
-        limits += [(machine.gpus, "each GPU has one node"), (GPU_NODES_MAX, FURTHER_GPUS)]
+        limits.append((machine.gpus, "each GPU has one node"))
     elif machine.gpus:
         limits.append((NODES_PER_GPU * machine.gpus, f"a GPU serves {NODES_PER_GPU} nodes. Compare with --device cpu"))
     limits.append((NODES_MAX, f"more than {NODES_MAX} nodes gain little"))
@@ -255,7 +252,8 @@ def _games_for(config: Config, cores: int, run_nodes: int, least: int) -> int:
     # The result of a deterministic run must not depend on the machine.
     if config.run.deterministic:
         return least
-    most = LONE_GAMES_MAX if run_nodes == 1 else GAMES_MAX
+    with_peers = MANY_NODES_GAMES_MAX if run_nodes >= MANY_NODES else GAMES_MAX
+    most = LONE_GAMES_MAX if run_nodes == 1 else with_peers
     return max(least, min(config.node.games_per_core * cores, most) // per_step * per_step)
 
 

@@ -1,10 +1,9 @@
 """Describes a machine's plan to the user."""
 
 from zpala.config.task_preset import describe_preset, preset_for
+from zpala.node.loop.growing_batch import MANY_NODES
 from zpala.node.setup.machine_plan import (
     BUDGET_PER_NODE,
-    FURTHER_GPUS,
-    GPU_NODES_MAX,
     SMALL_BUDGET,
     Learning,
     Machine,
@@ -51,18 +50,17 @@ def describe_idle_cores(
 
 
 def describe_cost(nodes: int, machine: Machine, workload: Workload, learning: Learning) -> list[str]:
-    """Returns a line on the cost of a run's ``nodes`` if fewer GPUs suffice, or if its budget suits fewer nodes.
-
-    The budget of a run that ends at a target says nothing about its length.
-    """
-    has_gpu_games = machine.gpus > 0 and fills_cores(workload)
-    if has_gpu_games and (nodes > GPU_NODES_MAX or nodes == GPU_NODES_MAX < machine.gpus):
-        return [f"{PLAN_PREFIX}{FURTHER_GPUS}"]
+    """Returns lines on the cost of a run's ``nodes``, if they take many GPUs, or if its budget suits fewer."""
+    lines = []
+    if nodes >= MANY_NODES and machine.gpus and fills_cores(workload):
+        gain = f"{nodes} GPU nodes learn far less than {nodes} times sooner than one"
+        lines.append(f"{PLAN_PREFIX}{gain}. If you need several seeds, a study uses the GPUs better: --seeds 1-{nodes}")
     suited = nodes_for_budget(workload, learning)
-    if suited is None or nodes <= suited or workload.config.run.targets:
-        return []
-    cost = f"{nodes} nodes may need twice the env_steps of one for the same return, so this budget suits only {suited}"
-    return [f"{PLAN_PREFIX}{cost}. For {nodes}, give --total-env-steps {nodes * BUDGET_PER_NODE}, or --time instead"]
+    if suited is not None and nodes > suited and not workload.config.run.targets:
+        cost = f"{nodes} nodes may need twice the env_steps of one for the same return"
+        remedy = f"For {nodes}, give --total-env-steps {nodes * BUDGET_PER_NODE}, or --time instead"
+        lines.append(f"{PLAN_PREFIX}{cost}, so this budget suits only {suited}. {remedy}")
+    return lines
 
 
 def _count(number: int, noun: str) -> str:

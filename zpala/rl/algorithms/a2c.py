@@ -21,7 +21,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from zpala.rl.learning.algorithm import Context, Statistics
+from zpala.rl.learning.algorithm import Statistics
 from zpala.rl.learning.executor import Fixed, sleep_until_done
 from zpala.rl.learning.hyperparameters import OptimizerName, ScalingRule, Schedule, value_at
 from zpala.rl.learning.optimizers import apply_step, backward_and_clip
@@ -105,13 +105,9 @@ class A2C(PolicyGradient):
     Settings = A2CSettings
     settings: A2CSettings
 
-    def __init__(self, context: Context) -> None:
-        super().__init__(context)
-        self._lags = context.acts_ahead or context.steps_per_update > 1  # whether older parameters choose the actions
-
     def per_step(self) -> dict[str, PerStep]:
         """Adds the actions' log-probabilities, if the policy changes before it learns from them."""
-        return super().per_step() | ({LOG_PROBABILITIES: PerStep()} if self._lags else {})
+        return super().per_step() | ({LOG_PROBABILITIES: PerStep()} if self.corrects_lag else {})
 
     def update(self, rollout: Rollout, learning_rate: float, progress: float) -> Statistics:
         """Makes ``steps_per_update`` optimiser steps, unless the rollout has no valid step."""
@@ -119,7 +115,7 @@ class A2C(PolicyGradient):
             return Statistics(True, {})
         if self._extra is not None:
             self._extra.progress.fill_(progress)
-        if self._lags or self.executor.RECORDS:
+        if self.corrects_lag or self.executor.RECORDS:
             results = self._update_on_device(rollout, learning_rate, progress)
             finite = bool(np.isfinite(results[:2]).all())
         else:  # On a CPU, this form can reuse the activations from acting, and can be compiled.
@@ -129,7 +125,7 @@ class A2C(PolicyGradient):
         named: dict[str, float] = {}
         if self._extra is not None:
             numbers, named = self._extra.split(numbers)
-        if self._lags:
+        if self.corrects_lag:
             named["approx_kl"] = numbers.pop()
         return Statistics(finite, dict(zip(self.STATISTICS, (*numbers, grad_norm), strict=True)) | named)
 
@@ -190,7 +186,7 @@ class A2C(PolicyGradient):
         old_values = values.detach().view(batch.rewards.shape)
         terms = batch.rewards, discount, old_values, batch.final_values, batch.bootstrap_values, settings.gae_lambda
         divergence = []
-        if self._lags:
+        if self.corrects_lag:
             log_ratios = evaluated.log_probabilities.detach() - fixed[LOG_PROBABILITIES].flatten()
             log_ratios = torch.where(valid, log_ratios, 0.0)
             returns = vtrace_returns(*terms, log_ratios.view(batch.rewards.shape)).flatten()

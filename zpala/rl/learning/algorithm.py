@@ -184,6 +184,8 @@ class Algorithm(ABC):
         self.node_state = PersistentAttributes(self)
         self._reuse_activations = context.reuse_activations
         self.steps_per_update = context.steps_per_update
+        # whether ``update`` allows for actions that older parameters have chosen
+        self.corrects_lag = context.acts_ahead or context.steps_per_update > 1
         self._target: TargetNetwork | None = None
 
     def keep(self, name: str, *, per_node: bool = False) -> None:

@@ -49,7 +49,8 @@ class Optimizer(ABC):
         steps: Number of optimiser steps so far.
         state: The optimiser's float32 vectors by name, such as the moments of Adam.
         max_grad_norm: The L2 norm to which ``step`` clips the gradients. ``Algorithm`` sets it from the settings.
-        delayed_step: f32[numel], the last step if the parameters don't contain it yet, or None; see ``delay_steps``.
+        delayed_step: f32[numel], the change that the parameters don't contain yet, or None; see ``delay_steps``.
+        holds_steps: Whether delayed steps add up until ``release``, instead of waiting only for the next step.
         lr_multiplier: The factor by which the node has raised the learning rate for a growing batch. Only SOAP uses it.
         hooks: Functions that are called after every step. The node adds one, which serves peers and handles signals.
 
@@ -67,6 +68,7 @@ class Optimizer(ABC):
         self.state: dict[str, Tensor] = {}
         self.max_grad_norm: float | Tensor | None = None
         self.delayed_step: Tensor | None = None
+        self.holds_steps = False
         self.lr_multiplier = 1.0
         self.hooks: list[Callable[[], None]] = []
         self._epsilon = settings.optimizer_epsilon
@@ -89,12 +91,12 @@ class Optimizer(ABC):
         return self._groups[-1]
 
     def delay_steps(self, is_delayed: bool) -> None:
-        """Sets whether each step changes the parameters only during the next ``step``. False adds any delayed step.
+        """Sets whether steps go to ``delayed_step`` first, instead of to the parameters. False adds any delayed step.
 
         The node calls it if peers average each step before this node acts with it; see ``growing_batch.py``.
         """
         if not is_delayed:
-            self._add_delayed_step(self._flat.parameters)
+            self.release()
             self.delayed_step = None
         elif self.delayed_step is None:
             if self._delay_buffer is None:
@@ -102,10 +104,11 @@ class Optimizer(ABC):
             self.delayed_step = self._delay_buffer.zero_()
 
     @torch.no_grad()
-    def _add_delayed_step(self, parameters: Tensor) -> None:
+    def release(self) -> None:
+        """Moves any ``delayed_step`` to the parameters."""
         if self.delayed_step is not None:
             for part in self._flat.learning():
-                parameters[part].add_(self.delayed_step[part])
+                self._flat.parameters[part].add_(self.delayed_step[part])
             self.delayed_step.zero_()
 
     @torch.no_grad()
@@ -131,7 +134,7 @@ class Optimizer(ABC):
     @property
     def variant(self) -> Hashable:
         """A key for CUDA graphs: planned steps run the same operations whenever it is equal."""
-        return self.delayed_step is None
+        return self.delayed_step is None, self.holds_steps
 
     @torch.no_grad()
     def planned_step(self, plan: Tensor, ahead: int) -> None:
@@ -167,7 +170,8 @@ class Optimizer(ABC):
         return index + 1, lr, min(1.0, (index + 1) / self.WARM_UP), 1.0 / self.lr_multiplier
 
     def _apply(self, parameters: Tensor, gradients: Tensor, step: _Step) -> None:
-        self._add_delayed_step(parameters)
+        if not self.holds_steps:
+            self.release()
         target = parameters if self.delayed_step is None else self.delayed_step
         for part, period, lr_factor in self._parts():
             own = step if lr_factor == 1.0 else step._replace(lr=step.lr * lr_factor)
