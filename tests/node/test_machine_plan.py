@@ -308,7 +308,7 @@ def test_small_networks_for_vectors_stay_on_the_cpu(task: str, settings: dict[st
         (16, 1, {"environment.num_envs": 128}, "1 node, 128 games, 4 groups"),
         (2, 1, {}, "1 node, 16 games, 2 groups"),
         (64, 2, {}, "2 node, 64 games, 2 groups"),
-        (128, 8, {}, "8 node, 32 games, 2 groups"),
+        (128, 8, {}, "8 node, 64 games, 2 groups"),
         (16, 1, {"environment.num_envs": 48}, "1 node, 48 games, 2 groups"),
         (16, 1, {"environment.num_envs": 16}, "1 node, 16 games, 2 groups"),
         (16, 1, {"run.deterministic": True}, "1 node, 16 games, 2 groups"),
@@ -319,6 +319,19 @@ def test_small_networks_for_vectors_stay_on_the_cpu(task: str, settings: dict[st
 def test_a_gpu_gets_one_node_with_enough_games(cores: int, gpus: int, settings: dict[str, Any], expected: str) -> None:
     plan = plan_of(workload_of("breakout", settings), Machine(cores, gpus, 128 * GB))
     assert f"{plan.nodes} node, {plan.node.environments} games, {plan.node.groups} groups" == expected
+
+
+@pytest.mark.parametrize(
+    ("settings", "games"),
+    [
+        ({"run.total_env_steps": 600_000}, 16),
+        ({"run.total_env_steps": 2_500_000}, 32),
+        ({"run.time": "1m"}, 64),
+        ({"run.total_env_steps": 600_000, "algorithm.hold_steps": False}, 64),
+    ],
+)
+def test_eight_gpu_nodes_spend_a_small_budget_on_fewer_games(settings, games):
+    assert plan_node(workload_of("breakout", settings), 16, 8, has_gpu=True).environments == games
 
 
 @pytest.mark.slow

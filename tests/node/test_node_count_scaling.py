@@ -179,7 +179,7 @@ def test_peers_get_each_step_one_update_before_the_node_acts_with_it() -> None:
 
 def test_a_node_with_several_steps_per_update_holds_them_until_it_learns_from_the_next_rollout():
     settings = {"algorithm.optimizer": "soap", "algorithm.envs_per_step": 2, "environment.num_envs": 4}
-    config = load_config(None, settings | {"network.hidden_sizes": [8]})
+    config = load_config(None, settings | {"network.hidden_sizes": [8], "algorithm.hold_steps": True})
     node = create_algorithm(config, spec_of("CartPole-v1"), 0, torch.device("cpu"))
     model = TrainingStateAdapter(TrainingState(node))
     scaling = GrowingBatchScaling(node, environment_share=1.0)

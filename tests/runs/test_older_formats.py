@@ -153,6 +153,7 @@ def test_the_repeated_command_of_pala_has_the_settings_of_its_run(project: dict[
     resumed = make_manifest(settings_for_resuming(Path("runs/pala"), {}, trust=True), None)
     as_numbered_run()
     assert resumed.learning() == resumed.model_copy(update={"settings": repeated()}).learning()
+    assert resumed.settings["algorithm.hold_steps"] is False
 
 
 @format_7

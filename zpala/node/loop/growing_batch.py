@@ -12,9 +12,9 @@ A step is meant for the average, and is far too long for the small batch from wh
 each step by one update (``Optimizer.delay_steps``). Its snapshots contain the step at once, and an exchange usually
 averages it before the node acts with it.
 
-A node whose algorithm corrects for lag, as on a GPU, may change its model between collecting and learning. Among
-``MANY_NODES``, it holds all steps of an update while it collects the next rollout, and then adds them together with the
-exchanges that have averaged them (``Optimizer.holds_steps``). So its gradients come from the newest average.
+A node whose algorithm corrects for lag, as on a GPU, may change its model between collecting and learning. With
+``algorithm.hold_steps`` and ``MANY_NODES``, it holds all steps of an update while it collects the next rollout, and
+then adds them together with the exchanges that have averaged them. So its gradients come from the newest average.
 """
 
 import math

@@ -15,6 +15,7 @@ from zpala.gossip.snapshots import MAX_QUEUED
 from zpala.node.loop import growing_batch
 from zpala.rl.algorithm_lookup import find_algorithm
 from zpala.rl.learning.algorithm import Algorithm
+from zpala.rl.learning.hyperparameters import AlgorithmSettings
 from zpala.rl.spec import EnvironmentSpec
 
 EXCHANGE_SMOOTHING = 0.05  # the weight of the newest update in the moving average of the exchanges per update
@@ -41,6 +42,11 @@ def _divides_environments(config: Config, spec: EnvironmentSpec) -> bool:
 def batch_grows(config: Config) -> bool:
     """Returns whether the run follows the rule of ``growing_batch.py``."""
     return config.gossip.enabled and getattr(config.algorithm, "scale_with_nodes", False) == "growing_batch"
+
+
+def holds_steps(settings: AlgorithmSettings, nodes: int) -> bool:
+    """Returns whether those of ``nodes`` nodes with a growing batch that correct for lag hold their steps."""
+    return nodes >= growing_batch.MANY_NODES and getattr(settings, "hold_steps", False)
 
 
 def own_environments(config: Config, spec: EnvironmentSpec, nodes: int, cores: int) -> int:
@@ -101,8 +107,9 @@ class GrowingBatchScaling:
             self._nodes = nodes
             self._algorithm.max_grad_norm.fill_(nodes * self._algorithm.settings.max_grad_norm)
             self._updates = self._exchanges = 0
-        self._algorithm.optimizer.delay_steps(nodes > 1)
-        self._algorithm.optimizer.holds_steps = self._algorithm.corrects_lag and nodes >= growing_batch.MANY_NODES
+        optimizer = self._algorithm.optimizer
+        optimizer.delay_steps(nodes > 1)
+        optimizer.holds_steps = self._algorithm.corrects_lag and holds_steps(self._algorithm.settings, nodes)
         exchanges = (self._early_exchanges + len(link.applied)) / self._algorithm.steps_per_update
         self._early_exchanges = 0
         self._recent_exchanges += EXCHANGE_SMOOTHING * (exchanges - self._recent_exchanges)
@@ -111,7 +118,7 @@ class GrowingBatchScaling:
         if self._updates == REPORT_UPDATES:
             self._report(self._exchanges / self._updates)
             self._updates = self._exchanges = 0
-        factor = self._algorithm.optimizer.lr_multiplier = self._factor(self._recent_exchanges)
+        factor = optimizer.lr_multiplier = self._factor(self._recent_exchanges)
         return factor
 
     def begin_learning(self, link: GossipLink) -> None:

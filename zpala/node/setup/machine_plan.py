@@ -18,8 +18,7 @@ from zpala.environments.stepping.preflight import EMPTY_WORKER_BYTES
 from zpala.experience.strategies.own_rollouts import OwnRollouts
 from zpala.experience.strategies.shared_batch import SharedBatch
 from zpala.experience.strategies.strategy import Strategy
-from zpala.node.loop.growing_batch import MANY_NODES
-from zpala.node.loop.node_count_scaling import own_environments, scales_with_nodes
+from zpala.node.loop.node_count_scaling import holds_steps, own_environments, scales_with_nodes
 from zpala.node.setup.build import NODE_BYTES, overlaps
 from zpala.rl.algorithm_lookup import find_algorithm
 from zpala.rl.spec import EnvironmentSpec
@@ -31,7 +30,6 @@ NODES_MAX = 16  # On Atari, more nodes save little time.
 FEW_NODES = 4
 NODES_PER_GPU = 4  # for nodes that can keep only a few cores busy
 GAMES_MAX = 64  # More games would mean more optimiser steps between two exchanges.
-MANY_NODES_GAMES_MAX = 32  # Many nodes take longer steps, so fewer of them fit between two exchanges.
 LONE_GAMES_MAX = 96  # Two groups keep 16 cores busy while the third gets its actions. More would only add lag.
 GROUP_GAMES = 32  # Each step of a group holds the GIL equally long, so groups are large.
 GAME_BYTES = 3_300_000
@@ -252,8 +250,10 @@ def _games_for(config: Config, cores: int, run_nodes: int, least: int) -> int:
     # The result of a deterministic run must not depend on the machine.
     if config.run.deterministic:
         return least
-    with_peers = MANY_NODES_GAMES_MAX if run_nodes >= MANY_NODES else GAMES_MAX
-    most = LONE_GAMES_MAX if run_nodes == 1 else with_peers
+    most = LONE_GAMES_MAX if run_nodes == 1 else GAMES_MAX
+    if (env_steps := config.run.budget.env_steps) is not None and holds_steps(config.algorithm, run_nodes):
+        # A game must be played for long before it shows its later stages, so a small budget goes to fewer games.
+        most = min(most, max(per_step, GAMES_MAX * env_steps // (run_nodes * BUDGET_PER_NODE)))
     return max(least, min(config.node.games_per_core * cores, most) // per_step * per_step)
 
 

@@ -69,6 +69,11 @@ class A2CSettings(PolicyGradientSettings):
         "makes several steps per rollout, each on other environments. By default, one step takes all, as it does "
         "in a subclass that overrides act, per_step or update.",
     )
+    hold_steps: bool = Field(
+        False,
+        description="With growing_batch and three or more nodes, a node that overlaps or makes several steps per "
+        "rollout holds them all back until it learns again, so that peers can average them first.",
+    )
 
     def steps_per_update(self, num_envs: int) -> int:
         return max(1, num_envs // (self.envs_per_step or num_envs))
