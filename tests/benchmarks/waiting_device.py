@@ -2,7 +2,7 @@
 
 Its tensors say ``cuda:0``, and lie on the CPU. So a node makes the same calls, copies on the host and waits as with a
 real device, and the stand-in's own Python takes about as long as CUDA's launches. A graph computes only while it is
-recorded, and large transfers copy nothing. So nothing is learned.
+recorded, and large copies to the device copy nothing. So nothing is learned.
 """
 
 import threading
@@ -117,7 +117,7 @@ class WaitingDevice(TorchFunctionMode):
         places = is_on_device(target), is_on_device(source)
         if places[0] != places[1]:
             self._transfer(target, non_blocking)
-        if any(places) and target.nbytes > LARGE_BYTES and self.has_recorded_update:
+        if places[0] and target.nbytes > LARGE_BYTES and self.has_recorded_update:
             if hasattr(target.untyped_storage(), "is_filled"):
                 return target.copy_(target)  # It does nothing, but releases the GIL like every operation.
             target.untyped_storage().is_filled = True
