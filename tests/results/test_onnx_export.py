@@ -103,6 +103,7 @@ def test_the_file_gives_the_results_of_pytorch(settings: dict[str, Any], tmp_pat
     assert ("pass its action as controller_action" in text) == ("environment__controller" in settings)
     session = onnxruntime.InferenceSession(tmp_path / "policy.onnx")
     assert {each.shape[0] for each in (*session.get_inputs(), *session.get_outputs())} == {"batch"}
+    assert b".py" not in (tmp_path / "policy.onnx").read_bytes(), "a stack trace reveals the user's paths"
 
 
 def test_a_run_that_samples_exports_its_best_action_and_the_probabilities(tmp_path: Path) -> None:

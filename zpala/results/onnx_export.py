@@ -278,6 +278,8 @@ def _random_observation(space: spaces.Space[Any], generator: np.random.Generator
 
 def _write(graph: OnnxPolicy, example: dict[str, NDArray[Any]], path: Path) -> None:
     """Writes ``graph`` as ONNX, for inputs like ``example`` with any batch size."""
+    from onnxscript.ir.passes.common import ClearMetadataAndDocStringPass
+
     # The example gets two rows, because the exporter treats a size of 1 as a constant.
     rows = [torch.from_numpy(np.repeat(array, 2, axis=0)) for array in example.values()]
     logger = logging.getLogger("torch.onnx")
@@ -286,18 +288,19 @@ def _write(graph: OnnxPolicy, example: dict[str, NDArray[Any]], path: Path) -> N
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # The warnings are about PyTorch's own code.
-            torch.onnx.export(
+            program = torch.onnx.export(
                 graph,
                 tuple(rows),
-                path,
                 input_names=list(example),
                 output_names=graph.outputs,
                 dynamic_shapes=(tuple({0: torch.export.Dim("batch")} for _ in rows),),
-                external_data=False,
                 verbose=False,
             )
     finally:
         logger.setLevel(level)
+    assert program is not None
+    ClearMetadataAndDocStringPass()(program.model)  # PyTorch's stack traces would reveal the user's paths.
+    program.save(path, external_data=False)
 
 
 def _compare(
