@@ -1,14 +1,17 @@
 """The plans of machines with 2 to 128 cores."""
 
 from contextlib import closing
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 
 from tests.environments.pools import environment_spec
+from zpala.cluster import local_planner
 from zpala.config.precedence import load_config
 from zpala.environments.settings import SimulatorProfile
 from zpala.node.setup import preflight
@@ -332,6 +335,14 @@ def test_a_gpu_gets_one_node_with_enough_games(cores: int, gpus: int, settings: 
 )
 def test_eight_gpu_nodes_spend_a_small_budget_on_fewer_games(settings, games):
     assert plan_node(workload_of("breakout", settings), 16, 8, has_gpu=True).environments == games
+
+
+def test_a_batched_simulator_gets_one_node_on_a_machine_and_on_ray(monkeypatch):
+    workload = workload_of("a2c, cartpole", {"preset": "batched"})
+    workload = workload._replace(spec=replace(workload.spec, is_batched=True))
+    assert plan_of(workload).nodes == 1
+    monkeypatch.setattr(local_planner, "free_room", lambda cpus, gpus: (8, 128 * GB))
+    assert local_planner.nodes_on_ray(workload.config, SimpleNamespace(**workload._asdict()), 1, 0.0) == 1
 
 
 @pytest.mark.slow

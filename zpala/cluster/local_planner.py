@@ -12,7 +12,7 @@ from zpala.environments.stepping.preflight import PreflightResult
 from zpala.errors import ConfigError
 from zpala.node.setup.build import create_algorithm
 from zpala.node.setup.machine_facts import device_for, learning_of, this_machine
-from zpala.node.setup.machine_plan import FEW_NODES, Learning, Machine, Workload, plan_machine
+from zpala.node.setup.machine_plan import FEW_NODES, Learning, Machine, Workload, is_batched, plan_machine
 from zpala.node.setup.plan_messages import describe_cost, describe_idle_cores, describe_plan
 from zpala.system.device_choice import WORKING_GPUS_VARIABLE, working_gpus
 from zpala.system.global_state import torch_threads
@@ -64,9 +64,11 @@ def nodes_on_ray(config: Config, preflight: PreflightResult | None, cpus: int, g
     room, memory_bytes = free_room(cpus, gpus)
     # Where the plan has fewer nodes, it gives each more cores, which ``cpus`` rules out.
     nodes = FEW_NODES
-    if preflight is not None and room > nodes:
+    workload = preflight and Workload(config, preflight.spec, preflight.workers, preflight.simulator)
+    if workload and is_batched(workload):
+        nodes = 1
+    elif workload and room > nodes:
         machine = Machine(room * cpus, room if gpus else 0, memory_bytes)  # The user has sized each share of a GPU.
-        workload = Workload(config, preflight.spec, preflight.workers, preflight.simulator)
         nodes = max(nodes, plan_machine(machine, workload, _learning_on(machine, workload)).nodes)
     return _allowed_nodes(config, min(nodes, room) if room else nodes)  # An autoscaler may still make room.
 

@@ -208,7 +208,7 @@ def _limits(machine: Machine, workload: Workload, learning: Learning) -> list[tu
         limits.append((1, "a deterministic run has one node"))
     if not config.gossip.enabled:
         limits.append((1, "gossip.enabled is false"))
-    if _is_batched(workload):
+    if is_batched(workload):
         limits.append((1, "one node steps all environments of a batched simulator. To try more nodes, use -n"))
     if learning.strategy is not OwnRollouts:
         # Every node makes the whole update, so more nodes only shorten the simulation.
@@ -280,7 +280,7 @@ def _fewest_environments(workload: Workload, run_nodes: int) -> int:
     return math.ceil(config.environment.num_envs / (2 * run_nodes))
 
 
-def _is_batched(workload: Workload) -> bool:
+def is_batched(workload: Workload) -> bool:
     """Returns whether a node has a large batched simulator. Another node would only add more environments."""
     config, spec, *_ = workload
     num_envs = config.node.num_envs or config.environment.num_envs
