@@ -1,6 +1,6 @@
 """Measures the speed of a GPU node with stand-ins: alone, and as one of eight on one machine or on links of 1 Gbit/s.
 
-    python -m tests.benchmarks.stand_in_links examples/docs/results/gpu-node-links.jsonl
+    python -m tests.benchmarks.stand_in_links examples/docs/results/gpu-node-links.jsonl --games 32 64 96
 
 It needs two idle cores, root and iproute2. One peer takes the place of the seven others, and both nodes follow the rule
 for eight. So no node ever finds its peer busy with a third.
@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tempfile
 from contextlib import ExitStack
+from itertools import product
 from pathlib import Path
 from unittest.mock import patch
 
@@ -20,7 +21,6 @@ from tests.benchmarks.results import Result, append_result, source_commit
 from tests.faults.namespaces import two_hosts
 from tests.ports import free_ports
 from zpala.gossip.partners import exchanges_per_update
-from zpala.node.setup.machine_plan import GAMES_MAX, LONE_GAMES_MAX
 from zpala.runs.metrics_log import read_rows
 from zpala.transport.token import new_token
 
@@ -28,13 +28,8 @@ RUN_NODES = 8
 WARM_UP_S, MEASURED_S = 15, 15
 # A stand-in computes only a few steps, which would look like a fault if they changed the model.
 OPTIONS = ["--env", "ALE/Pong-v5", "--time", f"{WARM_UP_S + MEASURED_S}s", "--lr", "1e-30"]
-# By its name, each case has the number of real nodes, the games of each, and the bits per second of their link.
-CASES = {
-    "one node": (1, LONE_GAMES_MAX, None),
-    "no peer": (1, GAMES_MAX, None),
-    "one machine": (2, GAMES_MAX, None),
-    "1 Gbit/s": (2, GAMES_MAX, 10**9),
-}
+# By its name, each case has the number of real nodes, and the bits per second of their link.
+CASES = {"no peer": (1, None), "one machine": (2, None), "1 Gbit/s": (2, 10**9)}
 
 
 def be_a_node() -> None:
@@ -43,7 +38,7 @@ def be_a_node() -> None:
     stand_ins.main()
 
 
-def measure(nodes: int, games: int, bits_per_s: int | None) -> Result:
+def measure(games: int, nodes: int, bits_per_s: int | None) -> Result:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zpala-bench-")))
         if bits_per_s:
@@ -79,10 +74,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
+    parser.add_argument("--games", nargs="+", type=int, required=True)
     options = parser.parse_args()
-    for name in options.cases:
-        case = {"commit": source_commit(), "case": name, "games": CASES[name][1]}
-        append_result(options.data, case | measure(*CASES[name]))
+    for games, name in product(options.games, options.cases):
+        case = {"commit": source_commit(), "case": name, "games": games}
+        append_result(options.data, case | measure(games, *CASES[name]))
 
 
 if __name__ == "__main__":
