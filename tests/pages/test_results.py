@@ -116,11 +116,19 @@ def test_the_returns_of_the_planned_nodes():
         assert mean_and_error(run) <= numbers(section("budgets"))
 
 
-def test_the_return_of_eight_gpu_nodes():
-    (run,) = pages.data("gpu-nodes")
-    assert {f"{fmean(run['sampled']):.1f}", f"{race.standard_error(run['sampled']):.1f}"} <= numbers(
-        section("gpu-nodes")
-    )
+def test_the_speeds_of_a_gpu_node_with_peers():
+    runs = pages.data("gpu-node-links")
+    for run in runs:
+        exchanges = f"{run['exchanges_per_update']} " if run["exchanges_per_update"] else ""
+        assert f"| {run['games']} | {run['case']} | {run['sps']:,} | {exchanges}|" in section("gpu-node-links")
+    alone, with_peer = (max(run["sps"] for run in select(runs, case=case)) for case in ("no peer", "one machine"))
+    assert f"{8 * with_peer / alone:.1f}" in numbers(section("gpu-node-links"))
+
+
+def test_the_returns_of_eight_gpu_nodes():
+    for run in pages.data("gpu-nodes"):
+        returns = f"{fmean(run['sampled']):.1f} ± {race.standard_error(run['sampled']):.1f}"
+        assert f"| {run['budget']:,} | {run['exchanges_per_update']} | {returns} |" in section("gpu-nodes")
 
 
 def test_the_suspicions_of_healthy_nodes() -> None:
