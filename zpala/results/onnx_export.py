@@ -288,7 +288,7 @@ def _write(graph: OnnxPolicy, example: dict[str, NDArray[Any]], path: Path) -> N
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # The warnings are about PyTorch's own code.
-            program = torch.onnx.export(
+            program: Any = torch.onnx.export(
                 graph,
                 tuple(rows),
                 input_names=list(example),
@@ -298,7 +298,6 @@ def _write(graph: OnnxPolicy, example: dict[str, NDArray[Any]], path: Path) -> N
             )
     finally:
         logger.setLevel(level)
-    assert program is not None
     ClearMetadataAndDocStringPass()(program.model)  # PyTorch's stack traces would reveal the user's paths.
     program.save(path, external_data=False)
 
