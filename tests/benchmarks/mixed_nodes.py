@@ -41,7 +41,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("--seed", type=int, required=True)
-    parser.add_argument("--env-steps", type=int, default=300_000, help="the budget of the three nodes")
+    parser.add_argument("--env-steps", type=int, default=240_000, help="the budget of the three nodes")
     options = parser.parse_args()
     mixture = train(2, options.env_steps, options.seed)
     append_result(options.data, mixture)

@@ -131,6 +131,12 @@ def test_the_returns_of_eight_gpu_nodes():
         assert f"| {run['budget']:,} | {run['exchanges_per_update']} | {returns} |" in section("gpu-nodes")
 
 
+def test_the_returns_of_a_gpu_node_with_and_without_cpu_nodes():
+    for run in pages.data("mixed-nodes"):
+        returns = {f"{fmean(run['sampled']):.1f}", f"{race.standard_error(run['sampled']):.1f}"}
+        assert {str(run["node_updates"][0]), *returns} <= numbers(section("mixed-nodes"))
+
+
 def test_the_suspicions_of_healthy_nodes() -> None:
     runs = [run for run in pages.data("bad-nodes") if run["arm"].split(":")[1] in ("none", "events")]
     assert not any(run["outvoted"] or run["repairs"] for run in runs)
